@@ -31,7 +31,7 @@ use self::{
     request::Started,
     response::{Response, fault, fault_of_frame},
 };
-use crate::{front_end::RequestBudget, limiter::Checker};
+use crate::{front_end::RequestBudget, limiter::Limiter};
 
 /// The most checks of one stream that may wait for a peer. At this bound, the node stops reading
 /// the stream.
@@ -69,7 +69,7 @@ type PendingResponse = Pin<Box<dyn Future<Output = (u64, Response)> + Send>>;
 ///
 /// # Errors
 /// [`StreamError`] if the stream did not end between two frames.
-pub async fn serve_stream<L: Checker>(
+pub async fn serve_stream<L: Limiter>(
     mut reader: impl AsyncRead + Unpin,
     mut writer: impl AsyncWrite + Unpin,
     limiter: Arc<L>,
@@ -148,7 +148,7 @@ struct Batch {
 
 impl Batch {
     /// Starts the requests in `input` until a bound is reached or no complete frame is left.
-    fn decide<L: Checker>(
+    fn decide<L: Limiter>(
         limiter: &L,
         access: ClientAccess,
         input: &[u8],

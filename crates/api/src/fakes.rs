@@ -27,7 +27,7 @@ pub(crate) use self::operator::FakeOperator;
 use crate::{
     PauseTarget, Tap,
     header_families::HeaderFamilies,
-    limiter::{Acted, Checker},
+    limiter::{Acted, Limiter},
 };
 
 /// Unix time at the origin of the fake clock, half a second past a whole one.
@@ -85,7 +85,7 @@ pub(crate) const REFUSED: Verdict = Verdict {
     charged_slice: 0,
 };
 
-pub(crate) struct FakeChecker {
+pub(crate) struct FakeLimiter {
     hash_key: HashKey,
     policies: Arc<Policies>,
     used: Mutex<HashMap<KeyHash, u64>>,
@@ -111,7 +111,7 @@ pub(crate) struct FakeChecker {
     pub(crate) action_error: Mutex<Option<ActionError>>,
 }
 
-impl FakeChecker {
+impl FakeLimiter {
     pub(crate) fn new() -> Self {
         let hash_key = HashKey::new([7; 16]);
         let mut policies = Policies::new();
@@ -308,7 +308,7 @@ fn count(used: &mut u64, capacity: u64, cost: Cost, mode: Mode) -> Verdict {
     }
 }
 
-impl Checker for FakeChecker {
+impl Limiter for FakeLimiter {
     fn now(&self) -> Nanos {
         self.clock_readings.fetch_add(1, Ordering::Relaxed);
         let worked = self.work.load(Ordering::Relaxed) * self.started.load(Ordering::Relaxed);

@@ -1,7 +1,7 @@
 //! The parts that all front ends share. Nothing here depends on HTTP.
 //!
 //! A [`Listener`] yields byte streams, each with its [`Origin`]. A [`FrontEnd`] speaks one protocol
-//! on such a stream and gets its decisions from a [`Checker`](crate::Checker). [`serve`] connects the two: it
+//! on such a stream and gets its decisions from a [`Limiter`](crate::Limiter). [`serve`] connects the two: it
 //! accepts connections, limits their number and drains them at shutdown. A node's front ends share one
 //! [`RequestBudget`] and one queue of [`Unauthenticated`] connections.
 

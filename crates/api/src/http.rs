@@ -49,7 +49,7 @@ use self::{
 use crate::{
     endpoint::{Endpoint, RequestTally},
     front_end::{Pacer, Protocol, ProtocolTally},
-    limiter::Checker,
+    limiter::Limiter,
     token::TokenSet,
 };
 
@@ -59,10 +59,10 @@ pub const MAX_BODY: usize = 1 << 20;
 pub const MAX_CHECKS: usize = 1000;
 
 /// The state that all handlers share.
-struct Shared<C, O> {
+struct Shared<L, O> {
     config: HttpConfig,
     tokens: TokenSet,
-    checker: Arc<C>,
+    limiter: Arc<L>,
     operator: Arc<O>,
     tally: RequestTally,
     protocols: Arc<ProtocolTally>,
@@ -74,7 +74,7 @@ struct Shared<C, O> {
     envoy: routes::envoy::Service,
 }
 
-impl<C, O> Shared<C, O> {
+impl<L, O> Shared<L, O> {
     const fn body_limits(&self) -> BodyLimits<'_> {
         BodyLimits {
             timeout: self.config.body_timeout,
@@ -84,7 +84,7 @@ impl<C, O> Shared<C, O> {
     }
 }
 
-impl<C: Checker, O> Shared<C, O> {
+impl<L: Limiter, O> Shared<L, O> {
     const fn check_context<'a>(
         &'a self,
         scope: Scope<'a>,
@@ -101,7 +101,7 @@ impl<C: Checker, O> Shared<C, O> {
 
     #[inline]
     fn tap_rejection(&self, endpoint: Endpoint, response: &Response<ResponseBody>) {
-        if let Some(tap) = self.checker.tap()
+        if let Some(tap) = self.limiter.tap()
             && (endpoint.is_check() || endpoint == Endpoint::EnvoyJson)
             && let Some(problem) = Problem::describe_untapped(response)
         {

@@ -2,7 +2,7 @@
 //! for adding another.
 //!
 //! A check is parsed, decided and rendered in one pass. This crate reaches the node only through
-//! the traits [`Checker`], [`front_end::DirectLimiter`] and [`Operator`].
+//! the traits [`Limiter`], [`front_end::DirectLimiter`] and [`Operator`].
 //! It renders the reports of `tollgate_cluster`, is independent of peers and QUIC, and takes the time from the limiter.
 //!
 //! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
@@ -61,7 +61,7 @@ pub use self::{
     front_end::Reach,
     header_families::{FamiliesCollide, Family, FamilyNameError, HeaderFamilies},
     limiter::PauseTarget,
-    limiter::{Acted, Checker},
+    limiter::{Acted, Limiter},
     operator::limit_changes::{
         ChangeKind, Fate, KeyAttribute, LimitChange, LimitOutline, SettingChange,
     },

@@ -29,7 +29,7 @@ pub struct PauseTarget {
 pub type Acted = Pin<Box<dyn Future<Output = Result<Vec<AmendedLimit>, ActionError>> + Send>>;
 
 /// Decides checks and adjusts charges, for any protocol.
-pub trait Checker: Send + Sync + 'static {
+pub trait Limiter: Send + Sync + 'static {
     /// Reads the node's monotonic clock. Read it once per batch and pass the value to the other methods.
     fn now(&self) -> Nanos;
 
@@ -122,7 +122,7 @@ pub trait Checker: Send + Sync + 'static {
 /// Starts a check for any front end, and offers it to the tap. `source` runs only while the tap is in use.
 #[inline]
 pub(crate) fn submit<'s>(
-    limiter: &impl Checker,
+    limiter: &impl Limiter,
     now: Nanos,
     request: &CheckRequest<'_>,
     source: impl FnOnce() -> Source<'s>,
@@ -134,7 +134,7 @@ pub(crate) fn submit<'s>(
     }
 }
 
-/// Runs operations on [`DirectCounter`]s through the same pipeline as a [`Checker`](crate::Checker).
+/// Runs operations on [`DirectCounter`]s through the same pipeline as a [`Limiter`](crate::Limiter).
 pub trait DirectLimiter: Send + Sync + 'static {
     /// Applies independent operations, those of one counter in order, and returns a state for each.
     ///

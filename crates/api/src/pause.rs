@@ -7,11 +7,11 @@ use tollgate_limit::{Attributes, CheckError, KeyHash, Limit, Nanos, PauseError, 
 
 use crate::{
     fault::Fault,
-    limiter::{Checker, PauseTarget},
+    limiter::{Limiter, PauseTarget},
 };
 
 /// The keys that a check would count in, whatever its cost, or `only` that of one limit. It is a fault if there is none.
-pub(crate) fn targets<L: Checker>(
+pub(crate) fn targets<L: Limiter>(
     limiter: &L,
     subject: &Subject<'_>,
     only: Option<&str>,
@@ -37,7 +37,7 @@ pub(crate) fn targets<L: Checker>(
 }
 
 /// Pauses all keys at once. Returns each limit with the time until its pause ends.
-pub(crate) fn apply<L: Checker>(
+pub(crate) fn apply<L: Limiter>(
     limiter: &L,
     targets: Vec<PauseTarget>,
     length: Nanos,

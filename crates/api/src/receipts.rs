@@ -11,7 +11,7 @@ use tollgate_wire::receipt::{self, Contents, NotAReceipt};
 
 use crate::{
     fault::{Fault, UNITS},
-    limiter::{Acted, Checker},
+    limiter::{Acted, Limiter},
 };
 
 /// The most characters of an invalid cost that an error quotes.
@@ -25,7 +25,7 @@ pub(crate) struct ReceiptSealer<'a> {
 }
 
 impl<'a> ReceiptSealer<'a> {
-    pub(crate) fn at<L: Checker>(now: Nanos, limiter: &'a L) -> Self {
+    pub(crate) fn at<L: Limiter>(now: Nanos, limiter: &'a L) -> Self {
         Self {
             key: limiter.receipt_key(),
             unix_seconds: limiter.wall_seconds(now),
@@ -55,7 +55,7 @@ impl<'a> ReceiptSealer<'a> {
 }
 
 /// Verifies a receipt and applies an action to its charge. After a fault, the receipt is still valid.
-pub(crate) fn redeem<L: Checker>(
+pub(crate) fn redeem<L: Limiter>(
     limiter: &L,
     now: Nanos,
     id: &str,
@@ -73,7 +73,7 @@ pub(crate) fn redeem<L: Checker>(
 }
 
 /// Verifies a receipt and withdraws its check, whose request will not run.
-pub(crate) fn withdraw<L: Checker>(
+pub(crate) fn withdraw<L: Limiter>(
     limiter: &L,
     now: Nanos,
     id: &str,
@@ -84,7 +84,7 @@ pub(crate) fn withdraw<L: Checker>(
 }
 
 /// Verifies a receipt and refunds its charges to these limits. That is the receipt's one use.
-pub(crate) fn refund_limits<L: Checker>(
+pub(crate) fn refund_limits<L: Limiter>(
     limiter: &L,
     now: Nanos,
     id: &str,
@@ -100,7 +100,7 @@ pub(crate) fn refund_limits<L: Checker>(
 /// make such a refund, which gains it nothing over not checking. An invalid receipt lowers none.
 ///
 /// A receipt does not name its policy, so a limit of the same name in any policy counts.
-pub(crate) fn is_refund_expected<L: Checker>(limiter: &L, id: &str, only: Option<&[&str]>) -> bool {
+pub(crate) fn is_refund_expected<L: Limiter>(limiter: &L, id: &str, only: Option<&[&str]>) -> bool {
     let Ok(receipt) = receipt::open(id, limiter.receipt_key()) else {
         return true;
     };

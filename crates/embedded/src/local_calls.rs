@@ -12,7 +12,7 @@ use tokio::{
 };
 use tollgate_api::{LocalCall, Operator as _, PendingCall, Readiness};
 use tollgate_ratelimit::{Check, CheckError, local::Reply};
-use tollgate_server::{NodeAdapter, Running};
+use tollgate_server::{Running, Service};
 use tollgate_wire::client::{Request, Response};
 
 /// The most calls that wait for peers. Further ones start later, because in a flood their deadlines would pass in the
@@ -23,7 +23,7 @@ const MAX_WAITING: u32 = 256;
 pub(crate) struct LocalCalls {
     pub(crate) address: SocketAddr,
     /// Emptied when the node drains, so that a client does not keep it and its port alive.
-    adapter: ArcSwapOption<NodeAdapter>,
+    service: ArcSwapOption<Service>,
     workers: Handle,
     turns: Arc<Semaphore>,
     /// Each spawn from another thread costs a system call, and a send only if the receiver sleeps. `turns` is the bound.
@@ -34,7 +34,7 @@ pub(crate) struct LocalCalls {
 #[derive(Debug)]
 struct WaitingCall {
     pending: PendingCall,
-    adapter: Arc<NodeAdapter>,
+    service: Arc<Service>,
     reply: oneshot::Sender<Result<Response, CheckError>>,
     _turn: Option<OwnedSemaphorePermit>,
 }
@@ -56,7 +56,7 @@ impl LocalCalls {
         let calls = Arc::new(Self {
             waiting,
             address: running.node.config().peer_address,
-            adapter: ArcSwapOption::new(Some(Arc::clone(&running.adapter))),
+            service: ArcSwapOption::new(Some(Arc::clone(&running.service))),
             workers: workers.clone(),
             turns: Arc::new(Semaphore::new(MAX_WAITING as usize)),
         });
@@ -72,14 +72,14 @@ impl LocalCalls {
     }
 
     pub(crate) fn is_ready(&self) -> bool {
-        let adapter = self.adapter.load();
-        adapter
+        let service = self.service.load();
+        service
             .as_ref()
-            .is_some_and(|adapter| matches!(adapter.readiness(), Readiness::Ready))
+            .is_some_and(|service| matches!(service.readiness(), Readiness::Ready))
     }
 
     pub(crate) fn require_running(&self) -> Result<(), CheckError> {
-        self.adapter.load().as_ref().map(drop).ok_or_else(stopped)
+        self.service.load().as_ref().map(drop).ok_or_else(stopped)
     }
 
     /// `None` if the call must wait for its turn.
@@ -106,11 +106,11 @@ impl LocalCalls {
         request: &Request<'_, &Check<'_>>,
         turn: Option<OwnedSemaphorePermit>,
     ) -> Result<Reply, CheckError> {
-        let adapter = self.adapter.load();
-        let adapter = adapter.as_ref().ok_or_else(stopped)?;
+        let service = self.service.load();
+        let service = service.as_ref().ok_or_else(stopped)?;
         // The call's timers and tasks must belong to the node's runtime.
         let _context = self.workers.enter();
-        let pending = match LocalCall::start(&**adapter, id, request) {
+        let pending = match LocalCall::start(&**service, id, request) {
             LocalCall::Now(result) => return result.map(Reply::Now).map_err(CheckError::Fault),
             LocalCall::Later(pending) => pending,
         };
@@ -118,7 +118,7 @@ impl LocalCalls {
         let (reply, receiver) = oneshot::channel();
         let call = WaitingCall {
             pending,
-            adapter: Arc::clone(adapter),
+            service: Arc::clone(service),
             reply,
             _turn: turn,
         };
@@ -129,11 +129,11 @@ impl LocalCalls {
 
 impl WaitingCall {
     async fn finish(self) {
-        let adapter = &*self.adapter;
-        let result = self.pending.await.finish(adapter);
+        let service = &*self.service;
+        let result = self.pending.await.finish(service);
         if let Err(Ok(unread)) = self.reply.send(result.map_err(CheckError::Fault))
             && let Some(id) = unread.permit_id()
-            && let LocalCall::Later(release) = LocalCall::start(adapter, 0, &Request::Release(id))
+            && let LocalCall::Later(release) = LocalCall::start(service, 0, &Request::Release(id))
         {
             release.await;
         }
@@ -145,7 +145,7 @@ struct Closed(Arc<LocalCalls>);
 
 impl Drop for Closed {
     fn drop(&mut self) {
-        self.0.adapter.store(None);
+        self.0.service.store(None);
         self.0.turns.close();
     }
 }

@@ -158,11 +158,11 @@ fn run(
         node = Arc::downgrade(&running.node);
         socket = Some(Arc::clone(&running.socket));
         drop(started.send(Ok(LocalCalls::serve(&mut running, runtimes.workers()))));
-        let adapter = Arc::clone(&running.adapter);
+        let service = Arc::clone(&running.service);
         let stop = async {
             tokio::select! {
                 _ = stopping.wait_for(|is_stopped| *is_stopped) => {}
-                () = log_warnings(&*adapter) => {}
+                () = log_warnings(&*service) => {}
             }
         };
         if let Err(error) = running.serve_until(stop).await {

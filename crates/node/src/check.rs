@@ -1,6 +1,6 @@
 //! Starts a check on its entry node.
 //!
-//! The [`Checker`] gives the check an id and a deadline, has the [`Pipeline`] decide it, and records the result for the
+//! The [`EntryNode`] gives the check an id and a deadline, has the [`Pipeline`] decide it, and records the result for the
 //! hot-key report and for tracing. Say that a client's check falls under two limits, one per user and one per address:
 //!
 //! 1. `select` turns the client's [`CheckRequest`] into two [`LimitCheck`]s, each with a key, a rule and a cost.
@@ -59,7 +59,7 @@ use crate::{
 };
 
 #[derive(Debug)]
-pub(crate) struct Checker {
+pub(crate) struct EntryNode {
     pub(crate) pipeline: Arc<Pipeline>,
     pub(crate) policies: ArcSwap<Policies>,
     /// The operator's cluster-wide settings. The *kill switch* admits every check without counting it.
@@ -91,7 +91,7 @@ struct Observers {
     span: Option<OpenSpan>,
 }
 
-impl Checker {
+impl EntryNode {
     pub(crate) fn new(
         pipeline: Pipeline,
         policies: Arc<Policies>,
@@ -334,8 +334,8 @@ impl Checker {
         if observers.sample.is_none() && observers.span.is_none() {
             return checked;
         }
-        let checker = Arc::clone(self);
-        checked.when_ready(move |decision| checker.notify(observers, decision))
+        let entry_node = Arc::clone(self);
+        checked.when_ready(move |decision| entry_node.notify(observers, decision))
     }
 
     #[inline]

@@ -1,6 +1,6 @@
 //! Runs a batch of operations for Envoy's protocol or Redis's `CL.THROTTLE`, which name counters instead of policies.
 //!
-//! A charge or read runs as a check of one limit, through the [`Checker`]. A refund goes through the [`Adjuster`]. Each
+//! A charge or read runs as a check of one limit, through the [`EntryNode`]. A refund goes through the [`Adjuster`]. Each
 //! yields the counter's state, which is `degraded` if it may be wrong, for example because the cluster is partitioned.
 //!
 //! Operations on different keys run concurrently, but those on one key must take effect in order. Refunds and charges
@@ -26,14 +26,14 @@ use tollgate_limit::{
 
 use crate::{
     adjustments::{Adjuster, backlog::Stop},
-    check::{Checker, DirectCheck, empty_verdict},
+    check::{DirectCheck, EntryNode, empty_verdict},
     clock::Clock as _,
     config::NodeConfig,
 };
 
 #[derive(Debug)]
 pub(crate) struct DirectCounters {
-    checker: Arc<Checker>,
+    entry_node: Arc<EntryNode>,
     adjuster: Arc<Adjuster>,
     hash_key: HashKey,
     /// The limit under which each protocol's counters are reported, in the order of [`KeySpace::ALL`].
@@ -43,12 +43,12 @@ pub(crate) struct DirectCounters {
 impl DirectCounters {
     pub(crate) fn new(
         config: &NodeConfig,
-        checker: &Arc<Checker>,
+        entry_node: &Arc<EntryNode>,
         adjuster: &Arc<Adjuster>,
     ) -> Result<Self, SpecError> {
         let limit = |space: &KeySpace| space.limit(&config.hash_key).map(Arc::new);
         Ok(Self {
-            checker: Arc::clone(checker),
+            entry_node: Arc::clone(entry_node),
             adjuster: Arc::clone(adjuster),
             hash_key: config.hash_key,
             limits: KeySpace::ALL.iter().map(limit).collect::<Result<_, _>>()?,
@@ -115,7 +115,7 @@ impl DirectCounters {
             .map(|slice| Change::GiveBack { slice, age });
         Operation {
             index,
-            check: self.checker.prepare_direct(counter, applied),
+            check: self.entry_node.prepare_direct(counter, applied),
             refund: operation
                 .is_refund
                 .then_some(rollback.unwrap_or(Change::Refund)),
@@ -124,7 +124,7 @@ impl DirectCounters {
 
     fn start(self: &Arc<Self>, now: Nanos, batch_deadline: Nanos, operation: Operation) -> Started {
         let (index, check) = (operation.index, operation.check);
-        let deadline = batch_deadline.min(self.checker.deadline(now));
+        let deadline = batch_deadline.min(self.entry_node.deadline(now));
         let Some(change) = operation.refund else {
             return self.start_check(now, deadline, index, check);
         };
@@ -147,7 +147,7 @@ impl DirectCounters {
         if is_remote {
             self.forget_inexact_refusal(&request);
         }
-        let decision = match self.checker.check_direct(now, deadline, check) {
+        let decision = match self.entry_node.check_direct(now, deadline, check) {
             NowOrLater::Now(decision) => {
                 let state = self.state_of(now, &request, &decision);
                 return Started::Finished(Finished { index, state });
@@ -174,7 +174,7 @@ impl DirectCounters {
     /// These protocols must report that number. A refused cost of 1 shows that none remain, whereas a refused cost of 5
     /// leaves anything from 0 to 4.
     fn forget_inexact_refusal(&self, request: &CounterRequest) {
-        self.checker
+        self.entry_node
             .negative_cache()
             .refusals
             .forget_inexact(request);
@@ -186,7 +186,7 @@ impl DirectCounters {
         let mut confirmed = None;
         if has_effect {
             confirmed = self.deliver_refund(deadline, request, change).await;
-            self.checker.negative_cache().forget(request.key);
+            self.entry_node.negative_cache().forget(request.key);
         }
         let mut state = match confirmed {
             Some(verdict) => self.accept_confirmed_state(&request, &verdict),
@@ -212,7 +212,7 @@ impl DirectCounters {
     ) -> Option<Verdict> {
         let now = self.now();
         let refund = Adjustment { request, change };
-        self.checker.remember_adjustment(now, &refund);
+        self.entry_node.remember_adjustment(now, &refund);
         // A late refund must not reduce the next window's count.
         let window_left = request.rule.window_left(self.unix_time(now));
         let expires = now.saturating_add(window_left.unwrap_or_else(|| refund.lifetime()));
@@ -232,7 +232,7 @@ impl DirectCounters {
     fn accept_confirmed_state(&self, request: &CounterRequest, verdict: &Verdict) -> CounterState {
         let now = self.now();
         // If the owner fails later, the fallback counter starts from this count.
-        self.checker.remember_reading(now, request, verdict);
+        self.entry_node.remember_reading(now, request, verdict);
         let mut state = CounterState::new(request, verdict, self.unix_time(now));
         let local = &self.adjuster.local;
         let cause = match local.slot_states.holds(request.key.slot()) {
@@ -246,7 +246,7 @@ impl DirectCounters {
     async fn read(&self, deadline: Nanos, mut check: DirectCheck) -> CounterState {
         let request = check.applied.request();
         check.applied.cost = Cost::ZERO;
-        let read = self.checker.check_direct(self.now(), deadline, check);
+        let read = self.entry_node.check_direct(self.now(), deadline, check);
         let decision = read.resolve().await;
         self.state_of(self.now(), &request, &decision)
     }

@@ -50,7 +50,7 @@ use crate::{
     adjustments::{
         Actions, Adjuster, CounterReading, CounterUnreachable, ban_if_exhausted, count_refusals,
     },
-    check::Checker,
+    check::EntryNode,
     clock::{Clock as _, TokioClock},
     config::{InlineLimits, NodeConfig},
     credentials::Credentials,
@@ -86,7 +86,7 @@ pub struct Node {
     /// The counters that decide a check while neither the key's owner nor its standby responds.
     fallback: Arc<FallbackCounters>,
     /// Decides clients' checks, here or by forwarding them.
-    pub(crate) checker: Arc<Checker>,
+    pub(crate) entry_node: Arc<EntryNode>,
     pub(crate) server: Arc<PeerServer>,
     statuses: Arc<StatusBoard>,
     /// The overrides, blocks and switches.
@@ -114,7 +114,7 @@ impl Node {
         now: Nanos,
         request: &CheckRequest<'_>,
     ) -> Result<NowOrLater<Decision>, CheckError> {
-        let applied = self.checker.select(now, request)?;
+        let applied = self.entry_node.select(now, request)?;
         if let Call::Report(status) = request.call {
             return Ok(self.report_response(now, request, status, applied));
         }
@@ -128,10 +128,10 @@ impl Node {
             if !may_ban {
                 return checked;
             }
-            let deadline = self.checker.deadline_for(now, request.caller_timeout);
-            count_refusals(checked, &self.adjuster, &self.checker, deadline)
+            let deadline = self.entry_node.deadline_for(now, request.caller_timeout);
+            count_refusals(checked, &self.adjuster, &self.entry_node, deadline)
         };
-        Ok(self.checker.start(now, request, applied, start_bans))
+        Ok(self.entry_node.start(now, request, applied, start_bans))
     }
 
     #[cold]
@@ -146,10 +146,10 @@ impl Node {
             check.limit.duty(Duty::ReportResponse).record_met();
         }
         let adjuster = Arc::clone(&self.adjuster);
-        let checker = Arc::clone(&self.checker);
-        self.checker
+        let entry_node = Arc::clone(&self.entry_node);
+        self.entry_node
             .charge_response(now, request, status, applied, move |limit| {
-                ban_if_exhausted(Arc::clone(&adjuster), Arc::clone(&checker), limit)
+                ban_if_exhausted(Arc::clone(&adjuster), Arc::clone(&entry_node), limit)
             })
     }
 
@@ -244,7 +244,7 @@ impl Node {
         key: KeyHash,
         rule: Rule,
     ) -> Result<CounterReading, CounterUnreachable> {
-        let deadline = self.checker.deadline(self.now());
+        let deadline = self.entry_node.deadline(self.now());
         let (routes, cost) = (self.routes.load_full(), Cost::ONE);
         let request = CounterRequest { key, rule, cost };
         self.adjuster.read_counter(&routes, deadline, request).await
@@ -347,18 +347,18 @@ impl Node {
     /// The current policies.
     #[must_use]
     pub fn policies(&self) -> Arc<Policies> {
-        self.checker.policies.load_full()
+        self.entry_node.policies.load_full()
     }
 
     /// Replaces the policies. Counters stay, and so does the tally (outcome metrics) of each limit that keeps its name.
     pub fn replace_policies(&self, mut policies: Policies) {
-        policies.inherit(&self.checker.policies.load());
+        policies.inherit(&self.entry_node.policies.load());
         let fingerprint = policies.fingerprint();
         self.track_traffic(&policies);
         self.local.store.set_limit_worths(limit_worths(&policies));
         let policies = Arc::new(policies);
         self.operator_state.replace_policies(Arc::clone(&policies));
-        let old = self.checker.policies.swap(policies);
+        let old = self.entry_node.policies.swap(policies);
         self.replace_fingerprint_part(old.fingerprint(), fingerprint);
     }
 

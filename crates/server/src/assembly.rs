@@ -50,7 +50,7 @@ use crate::traces;
 use crate::{
     StartError,
     reload::{TlsListeners, Watcher, watch_files},
-    service::{DroppedLogLines, NodeAdapter, require_no_meter},
+    service::{DroppedLogLines, Service, require_no_meter},
     warnings::durability::Durability,
 };
 
@@ -186,33 +186,33 @@ impl Startup {
         };
         let node = Node::start(setup, policies).map_err(StartError::system)?;
         log_start(&node, file, self.seed);
-        let adapter = Arc::new(NodeAdapter::new(
+        let service = Arc::new(Service::new(
             Arc::clone(&node),
             self.settings,
             self.credentials.lifetime(),
             &file.quic.identity,
             dropped_log_lines,
         ));
-        node.watch_cpu_limit(adapter.cpu_limit.clone());
+        node.watch_cpu_limit(service.cpu_limit.clone());
         let mut watches = self
             .protocols
-            .attach(file, &node, &adapter, &self.credentials)?;
+            .attach(file, &node, &service, &self.credentials)?;
         let events = self
             .sinks
-            .map(|sinks| events::start(sinks, &node, &adapter))
+            .map(|sinks| events::start(sinks, &node, &service))
             .transpose()?;
         // The tokens come first, so that no slow source precedes them in a round of polls.
-        watches.splice(..0, watch_files(file, &self.tls, &adapter, data.as_ref()));
+        watches.splice(..0, watch_files(file, &self.tls, &service, data.as_ref()));
         let watcher = Arc::new(Watcher::start(watches)?);
-        adapter.share_health(file.min_members, Durability::of(file));
-        let addresses = address_watch::run(node.clone(), adapter.clone(), file.quic.clone());
+        service.share_health(file.min_members, Durability::of(file));
+        let addresses = address_watch::run(node.clone(), service.clone(), file.quic.clone());
         tollgate_node::spawn_boxed(addresses);
         if let Some(data) = &data {
-            let long_limits = &adapter.long_limits;
+            let long_limits = &service.long_limits;
             if file.persistence.is_some() && self.has_saved_counters {
                 long_limits.compare_with_previous_run(node.now(), data);
             }
-            record_for_next_start(file, &node, &adapter, data);
+            record_for_next_start(file, &node, &service, data);
         }
         tokio::select! {
             biased;
@@ -220,12 +220,12 @@ impl Startup {
             () = warm_up(&node) => {}
         }
         let _context = workers.enter();
-        let front_ends = http::start(file, &adapter, bound, self.protocols)?;
-        let serving = serve_clients(node.clone(), adapter.clone(), front_ends.budget.clone());
+        let front_ends = http::start(file, &service, bound, self.protocols)?;
+        let serving = serve_clients(node.clone(), service.clone(), front_ends.budget.clone());
         workers.spawn(node.essential_tasks().watch("client streams", serving));
         Ok(Running {
             node,
-            adapter,
+            service,
             front_ends,
             socket,
             watcher,
@@ -253,11 +253,11 @@ impl Startup {
 fn record_for_next_start(
     file: &NodeSettings,
     node: &Arc<Node>,
-    adapter: &NodeAdapter,
+    service: &Service,
     data: &Arc<DataDir>,
 ) {
     if file.persistence.is_some() {
-        let (limits, data) = (adapter.long_limits.clone(), Arc::clone(data));
+        let (limits, data) = (service.long_limits.clone(), Arc::clone(data));
         spawn_blocking(move || limits.save_in(data));
     }
     former_peers::start(Arc::clone(node), Arc::clone(data));

@@ -26,7 +26,7 @@ use tollgate_node::transport::Http3Connection;
 use tracing::debug;
 
 use self::bounded::{BoundedConnection, BoundedStream};
-use crate::service::NodeAdapter;
+use crate::service::Service;
 
 /// The most concurrent requests of one connection.
 const MAX_STREAMS: u16 = 128;
@@ -46,7 +46,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// Serves `connections` until `draining` is set, and returns once their requests are answered.
 pub(crate) async fn serve(
     mut connections: mpsc::Receiver<Http3Connection>,
-    http: Arc<Http<NodeAdapter, NodeAdapter>>,
+    http: Arc<Http<Service, Service>>,
     draining: watch::Receiver<bool>,
 ) {
     let mut tasks = JoinSet::new();
@@ -77,7 +77,7 @@ pub(crate) async fn serve(
 
 async fn serve_connection(
     accepted: Http3Connection,
-    http: Arc<Http<NodeAdapter, NodeAdapter>>,
+    http: Arc<Http<Service, Service>>,
     draining: watch::Receiver<bool>,
 ) -> Result<(), BoxError> {
     let quic = accepted.connection;
@@ -152,7 +152,7 @@ type Stream = RequestStream<BoundedStream<BidiStream<Bytes>>, Bytes>;
 /// Serves one request, bounded in size and time.
 async fn serve_request(
     resolver: RequestResolver<BoundedConnection, Bytes>,
-    handler: Arc<Multiplexed<NodeAdapter, NodeAdapter>>,
+    handler: Arc<Multiplexed<Service, Service>>,
     quic: Connection,
 ) -> Result<(), BoxError> {
     let config = handler.config();

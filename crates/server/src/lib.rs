@@ -25,6 +25,6 @@ mod warnings;
 pub use self::{
     assembly::{Running, Runtimes, Startup, absent::ABSENT_SETTINGS, front_ends::FrontEnds},
     error::StartError,
-    service::{DroppedLogLines, NodeAdapter},
+    service::{DroppedLogLines, Service},
     warnings::policy_fingerprints,
 };

@@ -31,7 +31,7 @@ use self::{
     tokens::TokenSource,
 };
 pub(crate) use self::{listener_tls::TlsListeners, watcher::Watcher};
-use crate::service::NodeAdapter;
+use crate::service::Service;
 
 /// The polling interval while the files are unchanged.
 const POLL_INTERVAL: Duration = Duration::from_millis(750);
@@ -44,7 +44,7 @@ const _: () = assert!(POLL_INTERVAL.as_millis() + CONFIRM_INTERVAL.as_millis() <
 pub(crate) fn watch_files(
     file: &NodeSettings,
     tls: &TlsListeners,
-    adapter: &Arc<NodeAdapter>,
+    service: &Arc<Service>,
     data: Option<&Arc<DataDir>>,
 ) -> Vec<Watch> {
     let mut watches = Vec::new();
@@ -53,28 +53,28 @@ pub(crate) fn watch_files(
         (Listener::Grpc, &file.front_ends.grpc_tokens),
         (Listener::Redis, &file.front_ends.redis_tokens),
     ] {
-        watches.extend(TokenSource::start(listener, tokens, adapter));
+        watches.extend(TokenSource::start(listener, tokens, service));
     }
-    watches.extend(tls.watch(adapter));
+    watches.extend(tls.watch(service));
     if let Some(path) = &file.policies_path {
         let policies = PolicySource {
             file: path.clone(),
             data: data.cloned(),
-            adapter: Arc::clone(adapter),
+            service: Arc::clone(service),
         };
         watches.push(policies.watch(file.policies.digest));
     }
-    let adapter = Arc::clone(adapter);
+    let service = Arc::clone(service);
     let certificates = match &file.quic.identity {
         Identity::Certificates(texts) => Watch::new(
-            CertificateSource::new(texts.files().clone(), adapter),
+            CertificateSource::new(texts.files().clone(), service),
             texts.digest(),
         ),
         Identity::Secret { file, lifetime, .. } => {
             let source = SecretSource {
                 active: file.clone(),
                 lifetime: *lifetime,
-                adapter,
+                service,
             };
             Watch::new(source, file.digest())
         }

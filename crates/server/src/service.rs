@@ -26,7 +26,7 @@ use futures_util::future::BoxFuture;
 use http::StatusCode;
 use parking_lot::Mutex;
 use tollgate_api::{
-    Acted, Checker, CounterError, CounterView, HeaderFamilies, IdentifiedCounter, PauseTarget,
+    Acted, CounterError, CounterView, HeaderFamilies, IdentifiedCounter, Limiter, PauseTarget,
     RefusalStyle, Switches, Tap, front_end::DirectLimiter,
 };
 use tollgate_config::{
@@ -70,7 +70,7 @@ impl fmt::Debug for LogLosses {
 
 /// A running node, with the state that the front ends need beside it.
 #[derive(Debug)]
-pub struct NodeAdapter {
+pub struct Service {
     node: Arc<Node>,
     policies: ActivePolicies,
     certificates: ActiveCertificate,
@@ -99,7 +99,7 @@ pub struct NodeAdapter {
     events: OnceLock<Arc<Events>>,
 }
 
-impl NodeAdapter {
+impl Service {
     pub(crate) fn new(
         node: Arc<Node>,
         settings: Settings,
@@ -269,7 +269,7 @@ impl NodeAdapter {
     }
 }
 
-impl Checker for NodeAdapter {
+impl Limiter for Service {
     fn now(&self) -> Nanos {
         self.node.now()
     }
@@ -433,7 +433,7 @@ async fn read_counter(
     })
 }
 
-impl DirectLimiter for NodeAdapter {
+impl DirectLimiter for Service {
     fn count(
         &self,
         operations: &[CounterOperation<'_>],

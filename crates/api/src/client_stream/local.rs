@@ -16,7 +16,7 @@ use super::{
     request::{Started, start_local},
     response::{Response, fault},
 };
-use crate::limiter::Checker;
+use crate::limiter::Limiter;
 
 #[derive(Debug)]
 pub enum LocalCall {
@@ -32,7 +32,7 @@ pub struct Completed(Response);
 
 impl LocalCall {
     #[inline]
-    pub fn start<L: Checker>(limiter: &L, id: u64, request: &Request<'_, &Check<'_>>) -> Self {
+    pub fn start<L: Limiter>(limiter: &L, id: u64, request: &Request<'_, &Check<'_>>) -> Self {
         match start_local(limiter, id, request) {
             Ok(Started::Now(response)) => Self::Now(Completed(response).finish(limiter)),
             Ok(Started::Later(pending)) => Self::Later(PendingCall(pending)),
@@ -55,7 +55,7 @@ impl Future for PendingCall {
 impl Completed {
     /// The response as a client would read it. Only a plain answer is worth a conversion of its own.
     #[inline]
-    pub fn finish<L: Checker>(self, limiter: &L) -> Result<client::Response, Fault> {
+    pub fn finish<L: Limiter>(self, limiter: &L) -> Result<client::Response, Fault> {
         let read = if let Response::Answer(decision) = &self.0 {
             client::answer_of(decision)
                 .ok()

@@ -7,7 +7,7 @@ use tollgate_limit::{Decision, Nanos};
 use tollgate_wire::client::WITHDRAWABLE_ID;
 
 use super::response::Response;
-use crate::limiter::Checker;
+use crate::limiter::Limiter;
 
 /// A batch ends and is written once its responses reach this many bytes.
 pub(super) const MAX_OUTPUT: usize = 1 << 17;
@@ -43,7 +43,7 @@ impl Output {
 
     /// Appends the response to request `id`.
     #[inline]
-    pub(super) fn push<L: Checker>(&mut self, limiter: &L, id: u64, response: Response) {
+    pub(super) fn push<L: Limiter>(&mut self, limiter: &L, id: u64, response: Response) {
         response.write(limiter, id, &mut self.bytes);
         if id >= WITHDRAWABLE_ID
             && let Some(decision) = response.into_decision()
@@ -73,7 +73,7 @@ impl Output {
     }
 
     /// Rolls back the admissions that follow the first `read` responses.
-    pub(super) fn withdraw_after<L: Checker>(&mut self, limiter: &L, read: u64) {
+    pub(super) fn withdraw_after<L: Limiter>(&mut self, limiter: &L, read: u64) {
         for admission in self.admissions.drain(..) {
             if admission.position >= read {
                 limiter.withdraw(admission.decided_at, admission.decision);

@@ -24,7 +24,7 @@ use super::{
 use crate::{
     fault::{Fault, UNITS},
     http::start_request,
-    limiter::{Acted, Checker, submit},
+    limiter::{Acted, Limiter, submit},
     pause, receipts,
     refunds::RefundSupport,
     refusal,
@@ -40,7 +40,7 @@ pub(super) enum Started {
 }
 
 /// Starts the request in a frame. After a fault, nothing has changed.
-pub(super) fn start<L: Checker>(
+pub(super) fn start<L: Limiter>(
     limiter: &L,
     access: ClientAccess,
     now: Nanos,
@@ -51,7 +51,7 @@ pub(super) fn start<L: Checker>(
 
 /// Starts a request from the node's own process, which has every right.
 #[inline]
-pub(super) fn start_local<L: Checker>(
+pub(super) fn start_local<L: Limiter>(
     limiter: &L,
     id: u64,
     request: &Request<'_, &Check<'_>>,
@@ -67,7 +67,7 @@ pub(super) fn start_local<L: Checker>(
     .inspect_err(|fault| tap_fault(limiter, SOURCE, fault))
 }
 
-fn tap_fault<L: Checker>(limiter: &L, source: &'static str, fault: &client::Fault) {
+fn tap_fault<L: Limiter>(limiter: &L, source: &'static str, fault: &client::Fault) {
     if let Some(tap) = limiter.tap() {
         // The message may quote a value.
         let field = fault.field.as_deref().unwrap_or("request");
@@ -76,7 +76,7 @@ fn tap_fault<L: Checker>(limiter: &L, source: &'static str, fault: &client::Faul
 }
 
 #[inline]
-fn start_frame<L: Checker>(
+fn start_frame<L: Limiter>(
     limiter: &L,
     access: ClientAccess,
     now: Nanos,
@@ -96,7 +96,7 @@ fn start_frame<L: Checker>(
     dispatch(limiter, origin, timeout, now, request)
 }
 
-fn needs_adjust_right<L: Checker, C>(limiter: &L, request: &Request<'_, C>) -> bool {
+fn needs_adjust_right<L: Limiter, C>(limiter: &L, request: &Request<'_, C>) -> bool {
     match request {
         Request::Check(_)
         | Request::CheckWithReceipt(_)
@@ -134,7 +134,7 @@ const fn caller_timeout(id: u64) -> CallerTimeout {
 
 /// `source` names the protocol for a tap.
 #[inline]
-fn dispatch<'a, L: Checker>(
+fn dispatch<'a, L: Limiter>(
     limiter: &L,
     (source, id, sender): (&'static str, u64, Sender),
     timeout: CallerTimeout,
@@ -277,7 +277,7 @@ struct Handler<'a, L> {
     id: u64,
 }
 
-impl<L: Checker> Handler<'_, L> {
+impl<L: Limiter> Handler<'_, L> {
     fn decide(
         &self,
         check: &Check<'_>,

@@ -10,7 +10,7 @@ use tollgate_wire::{
 use crate::{
     fault::{Cause, Fault},
     http::{FIELDS, REPORT, render_response},
-    limiter::Checker,
+    limiter::Limiter,
     receipts::ReceiptSealer,
 };
 
@@ -59,7 +59,7 @@ impl Response {
     }
 
     /// Appends the frame that responds to request `id`.
-    pub(super) fn write<L: Checker>(&self, limiter: &L, id: u64, output: &mut Vec<u8>) {
+    pub(super) fn write<L: Limiter>(&self, limiter: &L, id: u64, output: &mut Vec<u8>) {
         if self.put(limiter, id, output).is_err() {
             let message = "the response exceeds the maximum frame size".to_owned();
             let written =
@@ -68,7 +68,7 @@ impl Response {
         }
     }
 
-    fn put<L: Checker>(
+    fn put<L: Limiter>(
         &self,
         limiter: &L,
         id: u64,
@@ -108,7 +108,7 @@ impl Response {
     }
 }
 
-fn put_receipted<L: Checker>(
+fn put_receipted<L: Limiter>(
     limiter: &L,
     decision: &Decision,
     body: &mut Vec<u8>,

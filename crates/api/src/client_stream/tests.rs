@@ -27,7 +27,7 @@ use super::{
     serve_stream,
 };
 use crate::{
-    fakes::{FakeChecker, REFUSED},
+    fakes::{FakeLimiter, REFUSED},
     front_end::RequestBudget,
 };
 
@@ -36,7 +36,7 @@ const DEADLINE: Duration = Duration::from_secs(10);
 struct Client {
     stream: DuplexStream,
     buffer: Vec<u8>,
-    checker: Arc<FakeChecker>,
+    limiter: Arc<FakeLimiter>,
     /// The number of responses that the client had read when it withdrew its checks.
     withdrawal: Arc<OnceLock<Withdrawn>>,
     served: JoinHandle<Result<(), StreamError>>,
@@ -51,13 +51,13 @@ impl Client {
     fn within(capacity: usize, budget: RequestBudget) -> Self {
         let (stream, node) = duplex(capacity);
         let (reader, writer) = tokio::io::split(node);
-        let checker = Arc::new(FakeChecker::new());
+        let limiter = Arc::new(FakeLimiter::new());
         let withdrawal = Arc::<OnceLock<Withdrawn>>::default();
         let read = Arc::clone(&withdrawal);
         let served = tokio::spawn(serve_stream(
             reader,
             writer,
-            Arc::clone(&checker),
+            Arc::clone(&limiter),
             ClientAccess::Check,
             budget,
             move || read.get().copied(),
@@ -65,7 +65,7 @@ impl Client {
         Self {
             stream,
             buffer: Vec::new(),
-            checker,
+            limiter,
             withdrawal,
             served,
         }
@@ -156,8 +156,8 @@ async fn a_batch_is_decided_in_order_with_one_clock_reading() {
         );
         assert!(answer.is_allowed());
     }
-    assert_eq!(client.checker.clock_readings.load(Ordering::Relaxed), 1);
-    client.checker.stub("per-key", REFUSED, DecidedBy::Owner);
+    assert_eq!(client.limiter.clock_readings.load(Ordering::Relaxed), 1);
+    client.limiter.stub("per-key", REFUSED, DecidedBy::Owner);
     client.send(&framed(7, &check)).await;
     let (id, answer) = client.next().await.unwrap();
     assert_eq!((id, answer.unwrap().is_allowed()), (7, false));
@@ -186,7 +186,7 @@ async fn a_forwarded_check_does_not_block_later_checks() {
     batch.extend(framed(2, &policy("api", &[("api_key", "k")])));
     client.send(&batch).await;
     assert_eq!(client.next().await.unwrap().0, 2);
-    client.checker.gate.add_permits(1);
+    client.limiter.gate.add_permits(1);
     let (id, answer) = client.next().await.unwrap();
     assert_eq!((id, answer.unwrap().limits[0].name.as_str()), (1, "far"));
     // A forwarded check gets its response even after the client has closed its write side.
@@ -194,7 +194,7 @@ async fn a_forwarded_check_does_not_block_later_checks() {
         .send(&framed(3, &policy("later", &[("ip", "a")])))
         .await;
     client.stream.shutdown().await.unwrap();
-    client.checker.gate.add_permits(1);
+    client.limiter.gate.add_permits(1);
     assert_eq!(client.next().await.unwrap().0, 3);
     assert!(client.next().await.is_none());
 }
@@ -271,7 +271,7 @@ async fn an_invalid_frame_header_gets_a_fault_and_ends_the_stream() {
         let (id, fault) = client.fault(&raw(length, 1, 77, b"")).await;
         assert_eq!((id, fault.kind), (77, kind), "{length}");
         // The earlier check still gets its response.
-        client.checker.gate.add_permits(1);
+        client.limiter.gate.add_permits(1);
         assert_eq!(client.next().await.unwrap().0, 1);
         assert!(client.next().await.is_none());
         let ended = timeout(DEADLINE, client.served).await.unwrap().unwrap();
@@ -293,9 +293,9 @@ async fn the_number_of_forwarded_checks_is_bounded() {
     // The node stops reading, so the write cannot finish.
     let sent = timeout(Duration::from_millis(300), client.stream.write_all(&frames)).await;
     assert!(sent.is_err(), "the node must stop reading");
-    let started = client.checker.started.load(Ordering::Relaxed);
+    let started = client.limiter.started.load(Ordering::Relaxed);
     assert_eq!(usize::try_from(started).unwrap(), MAX_WAITING);
-    client.checker.gate.add_permits(1);
+    client.limiter.gate.add_permits(1);
     assert!(
         client.next().await.is_some(),
         "and resumes after a response"
@@ -304,12 +304,12 @@ async fn the_number_of_forwarded_checks_is_bounded() {
 
 #[tokio::test]
 async fn a_batch_ends_at_its_bounds() {
-    let checker = FakeChecker::new();
+    let limiter = FakeLimiter::new();
     for (name, started) in [("later", Some(MAX_WAITING)), ("api", None)] {
         let frame = framed(1, &policy(name, &[("ip", "a"), ("api_key", "a")]));
         let (mut output, pending) = (Output::default(), FuturesUnordered::new());
         let batch = Batch::decide(
-            &checker,
+            &limiter,
             ClientAccess::Check,
             &frame.repeat(20_000),
             &mut output,
@@ -336,7 +336,7 @@ async fn unread_responses_stop_the_reading() {
     let sent = timeout(Duration::from_millis(300), client.stream.write_all(&frames)).await;
     assert!(sent.is_err(), "the node must stop reading");
     // A response exceeds 16 bytes, so the output bound limits the number of decisions.
-    let started = client.checker.started.load(Ordering::Relaxed);
+    let started = client.limiter.started.load(Ordering::Relaxed);
     assert!(
         started <= (2 * MAX_OUTPUT as u64) / 16,
         "{started} were decided"
@@ -423,10 +423,10 @@ async fn a_withdrawal_rolls_back_the_admissions_that_the_client_has_not_read() {
     assert_eq!(client.next().await.unwrap().0, WITHDRAWABLE_ID + 2);
     client.withdrawal.set(Withdrawn::After(1)).unwrap();
     client.send(&framed(WITHDRAWABLE_ID + 5, &local)).await;
-    client.checker.gate.add_permits(1);
+    client.limiter.gate.add_permits(1);
     client.served.await.unwrap().unwrap();
-    assert_eq!(client.checker.started.load(Ordering::Relaxed), 4);
-    assert_eq!(client.checker.withdrawn.load(Ordering::Relaxed), 2);
+    assert_eq!(client.limiter.started.load(Ordering::Relaxed), 4);
+    assert_eq!(client.limiter.withdrawn.load(Ordering::Relaxed), 2);
 }
 
 #[tokio::test]
@@ -440,7 +440,7 @@ async fn a_reset_rolls_back_the_admissions_that_were_not_written() {
     assert_eq!(client.next().await.unwrap().0, WITHDRAWABLE_ID + 2);
     client.withdrawal.set(Withdrawn::Unwritten).unwrap();
     drop(client.stream);
-    client.checker.gate.add_permits(1);
+    client.limiter.gate.add_permits(1);
     drop(client.served.await.unwrap());
-    assert_eq!(client.checker.withdrawn.load(Ordering::Relaxed), 1);
+    assert_eq!(client.limiter.withdrawn.load(Ordering::Relaxed), 1);
 }

@@ -15,7 +15,7 @@ use super::{
     serve,
 };
 use crate::{
-    fakes::{FakeChecker, FakeOperator},
+    fakes::{FakeLimiter, FakeOperator},
     http::{Http, HttpConfig},
 };
 
@@ -58,7 +58,7 @@ async fn http_runs_on_any_stream_and_trusts_by_origin() {
         client.write_all(request).await.unwrap();
         let http = Http::new(
             HttpConfig::default(),
-            Arc::new(FakeChecker::new()),
+            Arc::new(FakeLimiter::new()),
             Arc::new(FakeOperator::new()),
         );
         serve(listener, Arc::new(http), sleep(SECOND)).await;
@@ -74,9 +74,9 @@ async fn an_evicted_http_connection_stays_open_if_its_request_follows_soon() {
         unauthenticated: Unauthenticated::new(1),
         ..HttpConfig::default()
     };
-    let checker = Arc::new(FakeChecker::new());
+    let limiter = Arc::new(FakeLimiter::new());
     let operator = Arc::new(FakeOperator::new());
-    let http = Http::new(config, checker, operator);
+    let http = Http::new(config, limiter, operator);
     tokio::spawn(serve(listener, Arc::new(http), sleep(5 * SECOND)));
     for delay in [SECOND / 2, 2 * SECOND] {
         sleep(delay).await;

@@ -52,7 +52,7 @@ use crate::{
         Authentication, ByteStream, FREE_BYTES, HTTP2_STREAM_WINDOW, Origin, Stage,
         close_in_stages, tls,
     },
-    limiter::Checker,
+    limiter::Limiter,
     operator::Operator,
 };
 
@@ -86,15 +86,15 @@ const TLS_REQUIRED: &str = concat!(
 /// Serves one connection until the client closes it, it times out or the server shuts down.
 ///
 /// Until its first request, the connection counts as unauthenticated, so newer connections can evict it.
-pub(super) async fn serve<C: Checker, O: Operator>(
+pub(super) async fn serve<L: Limiter, O: Operator>(
     stream: impl ByteStream,
-    http: Arc<Http<C, O>>,
+    http: Arc<Http<L, O>>,
     origin: Origin,
     stages: watch::Receiver<Stage>,
 ) {
     let first_request = Arc::new(http.shared.config.unauthenticated.register(true));
     let activity = Arc::new(Activity::new(Arc::clone(&first_request)));
-    let (stream, watch) = WatchedStream::new(stream, Arc::clone(&http.shared.checker) as _);
+    let (stream, watch) = WatchedStream::new(stream, Arc::clone(&http.shared.limiter) as _);
     let config = http.shared.config.tls.clone();
     let Some(config) = config.filter(|_| !origin.is_unix_socket) else {
         let serving = Box::pin(serve_requests(
@@ -128,9 +128,9 @@ async fn serve_unless_silent(
     }
 }
 
-async fn serve_requests<C: Checker, O: Operator>(
+async fn serve_requests<L: Limiter, O: Operator>(
     stream: impl ByteStream,
-    http: Arc<Http<C, O>>,
+    http: Arc<Http<L, O>>,
     origin: Origin,
     stages: watch::Receiver<Stage>,
     activity: Arc<Activity>,
@@ -236,8 +236,8 @@ fn http2_builder(max_streams: u32) -> http2::Builder<TokioExecutor> {
 }
 
 /// Handles one HTTP/2 request.
-fn handle_stream<C: Checker, O: Operator>(
-    http: Arc<Http<C, O>>,
+fn handle_stream<L: Limiter, O: Operator>(
+    http: Arc<Http<L, O>>,
     origin: Origin,
     activity: Arc<Activity>,
     budget: Arc<ResponseBudget>,
@@ -249,7 +249,7 @@ fn handle_stream<C: Checker, O: Operator>(
         head::copy_uri(&mut request);
     }
     let withdrawal = withdrawal::is_requested(request.headers())
-        .then(|| Arc::new(Withdrawal::new(Arc::clone(&http.shared.checker) as _)));
+        .then(|| Arc::new(Withdrawal::new(Arc::clone(&http.shared.limiter) as _)));
     let shared = withdrawal.clone();
     let handler = async move {
         let _in_flight = activity.start_request();
@@ -276,8 +276,8 @@ fn handle_stream<C: Checker, O: Operator>(
 ///
 /// Flow control holds back long bodies. Any other is read first, because thousands could arrive meanwhile, each with
 /// trailers as large as a head.
-async fn handle_waiting_batch<C: Checker, O: Operator>(
-    http: &Http<C, O>,
+async fn handle_waiting_batch<L: Limiter, O: Operator>(
+    http: &Http<L, O>,
     origin: Origin,
     budget: &ResponseBudget,
     request: Request<Incoming>,

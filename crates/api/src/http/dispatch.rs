@@ -40,7 +40,7 @@ use super::{
 use crate::{
     endpoint::{Endpoint, RequestTally},
     front_end::{Origin, Pacer, ProtocolTally},
-    limiter::Checker,
+    limiter::Limiter,
     metrics::Scrapes,
     operator::Operator,
     token::{Role, Token},
@@ -50,8 +50,8 @@ use crate::{
 const BACKLOG: HeaderName = HeaderName::from_static("tollgate-backlog");
 
 /// The HTTP API of one node, shared by all its listeners.
-pub struct Http<C, O> {
-    pub(super) shared: Arc<Shared<C, O>>,
+pub struct Http<L, O> {
+    pub(super) shared: Arc<Shared<L, O>>,
     router: TowerToHyperService<Router>,
     pub(super) connections: Arc<Semaphore>,
     is_leaving: AtomicBool,
@@ -72,14 +72,14 @@ impl<'h, B> Dispatch<'h, B> {
     }
 }
 
-impl<C: Checker, O: Operator> Http<C, O> {
-    /// Creates the API. `checker` decides checks, and `operator` serves the operator endpoints.
-    pub fn new(config: HttpConfig, checker: Arc<C>, operator: Arc<O>) -> Self {
+impl<L: Limiter, O: Operator> Http<L, O> {
+    /// Creates the API. `limiter` decides checks, and `operator` serves the operator endpoints.
+    pub fn new(config: HttpConfig, limiter: Arc<L>, operator: Arc<O>) -> Self {
         let max_connections = config.max_connections.min(Semaphore::MAX_PERMITS);
         let shared = Arc::new(Shared {
             tokens: config.token_set(),
             config,
-            checker,
+            limiter,
             operator,
             tally: RequestTally::default(),
             protocols: Arc::default(),
@@ -132,7 +132,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
     /// The checks that are late at this node. The listen queue, whose length is unknown, counts as one.
     fn backlog(&self) -> usize {
         let is_full = self.connections.available_permits() == 0;
-        self.shared.pacer.backlog(self.shared.checker.now()) + usize::from(is_full)
+        self.shared.pacer.backlog(self.shared.limiter.now()) + usize::from(is_full)
     }
 
     /// Whether the close of the caller that sent these headers can be relied on to reach this node.
@@ -194,7 +194,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 Dispatch::Check(call, caller, incoming) => {
                     let context = self.shared.check_context(caller.scope(), on_close);
                     let result =
-                        check::decide(call, &*self.shared.checker, context, incoming).await;
+                        check::decide(call, &*self.shared.limiter, context, incoming).await;
                     result.unwrap_or_else(Problem::into_response)
                 }
                 Dispatch::Other(handling) => handling.await,
@@ -253,10 +253,10 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 .config
                 .closes_checks(origin)
                 .then_some(&shared.tokens);
-            let checker = &*shared.checker;
+            let limiter = &*shared.limiter;
             let config = &shared.config;
             let handling =
-                forward_auth::handle(checker, config, tokens, origin.peer, request, on_close);
+                forward_auth::handle(limiter, config, tokens, origin.peer, request, on_close);
             return Ok(Dispatch::Other(Box::pin(handling)));
         }
         let caller = auth::authorize(shared, endpoint, origin, &request)?;
@@ -266,13 +266,13 @@ impl<C: Checker, O: Operator> Http<C, O> {
             // If a proxy hides the close, the caller repeats nothing and may have failed open, so its check must count.
             if on_close.is_requested()
                 && endpoint.is_check()
-                && withdrawal::is_stale(request.headers(), shared.checker.recent_stall())
+                && withdrawal::is_stale(request.headers(), shared.limiter.recent_stall())
                 && self.sees_close(request.headers())
             {
                 let (body, timeout) = (request.into_body(), shared.config.body_timeout);
                 return Ok(Dispatch::boxed(withdrawal::ask_to_resend(body, timeout)));
             }
-            unchecked::report(&*shared.checker, endpoint, request.headers());
+            unchecked::report(&*shared.limiter, endpoint, request.headers());
         }
         Ok(self.choose_handler(endpoint, caller, request, on_close))
     }
@@ -307,7 +307,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
                 Dispatch::boxed(batch::decide(shared, caller, request, on_close))
             }
             (Endpoint::Checks, true) => Dispatch::boxed(check::decide_batch(
-                &*shared.checker,
+                &*shared.limiter,
                 shared.body_limits(),
                 caller,
                 IncomingBody::new(request),
@@ -366,7 +366,7 @@ impl<C: Checker, O: Operator> Http<C, O> {
     }
 }
 
-impl<C, O> fmt::Debug for Http<C, O> {
+impl<L, O> fmt::Debug for Http<L, O> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Http")
             .field("config", &self.shared.config)

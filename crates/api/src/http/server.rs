@@ -22,11 +22,11 @@ use super::{
 use crate::{
     endpoint::Endpoint,
     front_end::{BudgetExhausted, ByteStream, FrontEnd, Origin, RequestBudget, Stage},
-    limiter::Checker,
+    limiter::Limiter,
     operator::Operator,
 };
 
-impl<C: Checker, O: Operator> FrontEnd for Http<C, O> {
+impl<L: Limiter, O: Operator> FrontEnd for Http<L, O> {
     fn serve_connection(
         self: Arc<Self>,
         stream: impl ByteStream,
@@ -55,16 +55,16 @@ impl<C: Checker, O: Operator> FrontEnd for Http<C, O> {
 
 /// Handles the concurrent requests of one connection, for a server that does its own framing.
 #[derive(Debug)]
-pub struct Multiplexed<C, O> {
-    http: Arc<Http<C, O>>,
+pub struct Multiplexed<L, O> {
+    http: Arc<Http<L, O>>,
     origin: Origin,
     budget: ResponseBudget,
 }
 
-impl<C: Checker, O: Operator> Multiplexed<C, O> {
+impl<L: Limiter, O: Operator> Multiplexed<L, O> {
     /// The handler of a new connection.
     #[must_use]
-    pub fn new(http: Arc<Http<C, O>>, origin: Origin) -> Self {
+    pub fn new(http: Arc<Http<L, O>>, origin: Origin) -> Self {
         Self {
             http,
             origin,
@@ -145,8 +145,8 @@ impl<C: Checker, O: Operator> Multiplexed<C, O> {
                 .entry(header::CONTENT_LENGTH)
                 .or_insert(length);
         }
-        let checker = &self.http.shared.checker;
-        let now = UNIX_EPOCH + Duration::from_secs(checker.wall_seconds(checker.now()));
+        let limiter = &self.http.shared.limiter;
+        let now = UNIX_EPOCH + Duration::from_secs(limiter.wall_seconds(limiter.now()));
         if let Ok(date) = HeaderValue::try_from(httpdate::fmt_http_date(now)) {
             response.headers_mut().insert(header::DATE, date);
         }

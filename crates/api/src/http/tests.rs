@@ -39,16 +39,16 @@ use tollgate_wire::receipt;
 
 use super::{Http, HttpConfig, withdrawal::OnClose};
 use crate::{
-    fakes::{FakeChecker, FakeOperator},
+    fakes::{FakeLimiter, FakeOperator},
     front_end::{Origin, Reach},
-    limiter::Checker as _,
+    limiter::Limiter as _,
     openapi::conformance,
     token::{Grant, Role, Token, TokenSet},
 };
 
 pub(crate) struct Tester {
-    http: Arc<Http<FakeChecker, FakeOperator>>,
-    pub(crate) checker: Arc<FakeChecker>,
+    http: Arc<Http<FakeLimiter, FakeOperator>>,
+    pub(crate) limiter: Arc<FakeLimiter>,
     pub(crate) operator: Arc<FakeOperator>,
 }
 
@@ -60,20 +60,20 @@ pub(crate) struct TestResponse {
 
 impl Tester {
     pub(crate) fn new() -> Self {
-        Self::with(HttpConfig::default(), FakeChecker::new())
+        Self::with(HttpConfig::default(), FakeLimiter::new())
     }
 
-    pub(crate) fn with(config: HttpConfig, checker: FakeChecker) -> Self {
-        let (checker, operator) = (Arc::new(checker), Arc::new(FakeOperator::new()));
+    pub(crate) fn with(config: HttpConfig, limiter: FakeLimiter) -> Self {
+        let (limiter, operator) = (Arc::new(limiter), Arc::new(FakeOperator::new()));
         // As in `tollgate dev`. The program's tests cover the generated token.
         let config = HttpConfig {
             trusts_local_operators: true,
             ..config
         };
-        let http = Http::new(config, Arc::clone(&checker), Arc::clone(&operator));
+        let http = Http::new(config, Arc::clone(&limiter), Arc::clone(&operator));
         Self {
             http: Arc::new(http),
-            checker,
+            limiter,
             operator,
         }
     }
@@ -132,7 +132,7 @@ impl Tester {
         let id = id.as_str().unwrap();
         let legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
         assert!(id.bytes().all(legal), "{id}");
-        receipt::open(id, self.checker.receipt_key()).unwrap()
+        receipt::open(id, self.limiter.receipt_key()).unwrap()
     }
 
     /// Calls a new server that has one named token.
@@ -149,7 +149,7 @@ impl Tester {
             tokens: Some(tokens),
             ..HttpConfig::default()
         };
-        let tester = Self::with(config, FakeChecker::new());
+        let tester = Self::with(config, FakeLimiter::new());
         let request = Request::get(path).header(header::AUTHORIZATION, format!("Bearer {TOKEN}"));
         tester.send(request.body(Full::default()).unwrap()).await
     }

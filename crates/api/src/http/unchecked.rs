@@ -6,7 +6,7 @@ use http::{HeaderMap, HeaderName};
 use super::request::has_header;
 use crate::{
     endpoint::{Endpoint, MAX_UNCHECKED},
-    limiter::Checker,
+    limiter::Limiter,
 };
 
 static UNCHECKED: HeaderName = HeaderName::from_static("tollgate-unchecked");
@@ -14,15 +14,15 @@ static UNDELIVERED: HeaderName = HeaderName::from_static("tollgate-undelivered")
 
 /// Passes on the counts of an authorized request, if it has any.
 #[inline]
-pub(super) fn report(checker: &impl Checker, endpoint: Endpoint, headers: &HeaderMap) {
+pub(super) fn report(limiter: &impl Limiter, endpoint: Endpoint, headers: &HeaderMap) {
     if (has_header(headers, &UNCHECKED) || has_header(headers, &UNDELIVERED))
         && endpoint.takes_unchecked_count()
     {
         if let Some(count) = count(headers, &UNCHECKED) {
-            checker.count_unchecked(count);
+            limiter.count_unchecked(count);
         }
         if let Some(count) = count(headers, &UNDELIVERED) {
-            checker.count_undelivered(count);
+            limiter.count_undelivered(count);
         }
     }
 }

@@ -28,7 +28,7 @@ use tollgate_limit::{
 
 use self::lines::{Head, Lines};
 use super::{response::problem::Problem, withdrawal::OnClose};
-use crate::limiter::Checker;
+use crate::limiter::Limiter;
 
 /// How often a refused acquire is retried. A release can free a permit at any time.
 const PERMIT_RETRY: Nanos = Nanos::from_millis(50);
@@ -103,9 +103,9 @@ impl Waiters {
 
     /// Repeats a check until it is admitted and its delay has passed, or returns a refusal that has charged nothing.
     /// `attempt` submits the check. The wait ends early if the caller withdraws the check.
-    pub(super) async fn until_turn<C: Checker>(
+    pub(super) async fn until_turn<L: Limiter>(
         &self,
-        checker: &C,
+        limiter: &L,
         check: WaitingCheck<'_>,
         attempt: impl Fn(Turn) -> Result<NowOrLater<Decision>, Problem>,
     ) -> Result<Decision, Problem> {
@@ -113,8 +113,8 @@ impl Waiters {
         let mut ended = check.on_close.or_closed(ended);
         let permit = self.permits.try_acquire();
         let max_wait = permit.as_ref().map_or(Nanos::ZERO, |_| check.max_wait);
-        let deadline = checker.now().saturating_add(max_wait);
-        let until = |at: Nanos| at.saturating_sub(checker.now());
+        let deadline = limiter.now().saturating_add(max_wait);
+        let until = |at: Nanos| at.saturating_sub(limiter.now());
         let mut head: Option<Head<'_>> = None;
         let request = BuildHasherDefault::<DefaultHasher>::default().hash_one(check.request);
         if let Some(key) = self.lines.key_of(request) {
@@ -140,18 +140,18 @@ impl Waiters {
                 if wait == Nanos::ZERO {
                     return Ok(decision);
                 }
-                let decided_at = checker.now();
-                let waiting = WaitingCaller::new(checker, &decision);
-                delay(&mut decision, wait, &mut ended, || checker.now()).await;
+                let decided_at = limiter.now();
+                let waiting = WaitingCaller::new(limiter, &decision);
+                delay(&mut decision, wait, &mut ended, || limiter.now()).await;
                 waiting.finish();
                 if check.on_close.is_closed() {
                     return Ok(decision);
                 }
                 if decision.delay() > Nanos::ZERO {
-                    withdraw(checker, &mut decision).await;
+                    withdraw(limiter, &mut decision).await;
                     return Ok(decision);
                 }
-                checker.confirm_turn(decided_at, &mut decision).await;
+                limiter.confirm_turn(decided_at, &mut decision).await;
                 if decision.is_allowed() {
                     return Ok(decision);
                 }
@@ -159,7 +159,7 @@ impl Waiters {
             let Some((key, pause)) = next_attempt(&decision, until(deadline)) else {
                 return Ok(decision);
             };
-            let retry_at = checker.now().saturating_add(pause);
+            let retry_at = limiter.now().saturating_add(pause);
             let waiting = async {
                 head.take_if(|head| head.key() != key);
                 if head.is_none() {
@@ -186,15 +186,15 @@ fn lacks_only_permits(decision: &Decision) -> bool {
 }
 
 /// Abandons a decision if it is dropped early, as happens when the caller disconnects.
-struct WaitingCaller<'a, C: Checker> {
-    checker: &'a C,
+struct WaitingCaller<'a, L: Limiter> {
+    limiter: &'a L,
     decision: Option<Decision>,
 }
 
-impl<'a, C: Checker> WaitingCaller<'a, C> {
-    fn new(checker: &'a C, decision: &Decision) -> Self {
+impl<'a, L: Limiter> WaitingCaller<'a, L> {
+    fn new(limiter: &'a L, decision: &Decision) -> Self {
         Self {
-            checker,
+            limiter,
             decision: Some(decision.clone()),
         }
     }
@@ -204,10 +204,10 @@ impl<'a, C: Checker> WaitingCaller<'a, C> {
     }
 }
 
-impl<C: Checker> Drop for WaitingCaller<'_, C> {
+impl<L: Limiter> Drop for WaitingCaller<'_, L> {
     fn drop(&mut self) {
         if let Some(decision) = &self.decision {
-            self.checker.abandon(decision);
+            self.limiter.abandon(decision);
         }
     }
 }
@@ -270,13 +270,13 @@ fn next_attempt(decision: &Decision, left: Nanos) -> Option<(KeyHash, Nanos)> {
 }
 
 /// Turns an admitted check into a refusal, because the node stops before its turn. Returns its charges and permits.
-async fn withdraw<C: Checker>(checker: &C, decision: &mut Decision) {
-    let now = checker.now();
-    let receipt = Receipt::of(decision, checker.wall_seconds(now));
+async fn withdraw<L: Limiter>(limiter: &L, decision: &mut Decision) {
+    let now = limiter.now();
+    let receipt = Receipt::of(decision, limiter.wall_seconds(now));
 
     for action in [Action::Release, Action::Refund] {
         // A check without permits has nothing to release. A refund that fails only over-counts.
-        drop(checker.act(now, receipt.clone(), action).await);
+        drop(limiter.act(now, receipt.clone(), action).await);
     }
     for limit in &mut decision.limits {
         limit.charged = Cost::ZERO;

@@ -28,7 +28,7 @@ use tokio::{runtime::Handle, time::sleep};
 use tollgate_limit::{Decision, Nanos};
 
 use super::{request::discard, response::problem::Problem};
-use crate::{endpoint::CALLER_GONE, limiter::Checker};
+use crate::{endpoint::CALLER_GONE, limiter::Limiter};
 
 /// A response repeats the request's header, to say that this node supports it.
 pub(super) static HEADER: HeaderName = HeaderName::from_static("tollgate-withdraw");
@@ -87,7 +87,7 @@ pub(super) async fn ask_to_resend<T>(
 ///
 /// One task at a time uses it, so relaxed ordering suffices.
 pub(super) struct Withdrawal {
-    checker: Arc<dyn Checker>,
+    limiter: Arc<dyn Limiter>,
     is_closed: AtomicBool,
     /// Wakes a handler that waits for its turn.
     waiter: AtomicWaker,
@@ -102,9 +102,9 @@ struct Admission {
 }
 
 impl Withdrawal {
-    pub(super) fn new(checker: Arc<dyn Checker>) -> Self {
+    pub(super) fn new(limiter: Arc<dyn Limiter>) -> Self {
         Self {
-            checker,
+            limiter,
             is_closed: AtomicBool::new(false),
             waiter: AtomicWaker::new(),
             has_unsent: AtomicBool::new(false),
@@ -113,7 +113,7 @@ impl Withdrawal {
     }
 
     pub(super) fn now(&self) -> Nanos {
-        self.checker.now()
+        self.limiter.now()
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -140,7 +140,7 @@ impl Withdrawal {
 impl Drop for Withdrawal {
     fn drop(&mut self) {
         for admission in self.unsent.get_mut().drain(..) {
-            self.checker
+            self.limiter
                 .withdraw(admission.decided_at, admission.decision);
         }
     }

@@ -300,7 +300,7 @@ async fn a_body_that_the_document_forbids_is_refused() {
         body["limit"].as_object_mut().unwrap().remove(field);
         refused(&tester, &body).await;
     }
-    assert_eq!(tester.checker.used(), 0);
+    assert_eq!(tester.limiter.used(), 0);
 }
 
 async fn refused(tester: &Tester, body: &Value) {
@@ -337,9 +337,9 @@ fn all(instances: &[&Value]) -> BTreeSet<String> {
 }
 
 async fn styled_refusals() -> [Value; 2] {
-    let checker = crate::fakes::FakeChecker::new()
+    let limiter = crate::fakes::FakeLimiter::new()
         .and("site", crate::fakes::spec("closed", 0, 60_000, &["ip"]));
-    let tester = Tester::with(crate::HttpConfig::default(), checker);
+    let tester = Tester::with(crate::HttpConfig::default(), limiter);
     let request = json!({"policy": "site", "peer": "192.0.2.1", "method": "GET", "target": "/", "headers": ["accept", "text/html"]});
     let page = tester.post("/v1/check-request", request.to_string()).await;
     let acquire = json!({"policy": "site", "attributes": {"ip": "192.0.2.1"}});
@@ -367,7 +367,7 @@ async fn every_documented_response_field_is_written() {
         refusal(Reason::SetAside, None),
         refusal(Reason::Banned, Some(Nanos::from_millis(1))),
     ] {
-        tester.checker.stub("per-key", verdict, DecidedBy::Owner);
+        tester.limiter.stub("per-key", verdict, DecidedBy::Owner);
         responses.push(tester.check(body).await);
     }
     let list = format!("{{\"checks\": [{body}, {{\"cost\": -1}}, {{}}]}}");
@@ -392,7 +392,7 @@ async fn every_documented_response_field_is_written() {
     let faulty = &list["results"][1];
     assert_eq!(all(&[faulty]), properties("FaultyCheck"));
     assert_eq!(all(&[&faulty["error"]]), properties("Problem"));
-    tester.checker.stub("per-key", ALLOWED, DecidedBy::Fallback);
+    tester.limiter.stub("per-key", ALLOWED, DecidedBy::Fallback);
     let local = tester.check(body).await.json()["id"].clone();
     let pending = tester
         .post("/v1/refund", json!({"id": local}).to_string())

@@ -32,14 +32,14 @@ use super::{
     counter_update::{CounterUpdate, Updates, updates_for, updates_without_receipt},
 };
 use crate::{
-    check::Checker,
+    check::EntryNode,
     clock::{Clock as _, TokioClock},
     config::NodeConfig,
 };
 
 #[derive(Debug)]
 pub(crate) struct Actions {
-    pub(super) checker: Arc<Checker>,
+    pub(super) entry_node: Arc<EntryNode>,
     pub(super) adjuster: Arc<Adjuster>,
     pub(super) claims: Claims,
     pub(super) clock: TokioClock,
@@ -58,13 +58,17 @@ pub(super) struct Timing {
 impl Actions {
     pub(crate) fn new(
         config: &NodeConfig,
-        checker: &Arc<Checker>,
+        entry_node: &Arc<EntryNode>,
         adjuster: &Arc<Adjuster>,
     ) -> Result<Self, SpecError> {
         Ok(Self {
-            checker: Arc::clone(checker),
+            entry_node: Arc::clone(entry_node),
             adjuster: Arc::clone(adjuster),
-            claims: Claims::new(Arc::clone(checker), Arc::clone(adjuster), &config.hash_key)?,
+            claims: Claims::new(
+                Arc::clone(entry_node),
+                Arc::clone(adjuster),
+                &config.hash_key,
+            )?,
             clock: adjuster.local.clock.clone(),
             observer: OnceLock::new(),
         })
@@ -79,12 +83,12 @@ impl Actions {
         action: Action,
     ) -> Result<Vec<AmendedLimit>, ActionError> {
         if matches!(action, Action::Settle(_)) {
-            receipt.find_limits(&self.checker.policies.load());
+            receipt.find_limits(&self.entry_node.policies.load());
         }
         let corrections = self.corrections(&receipt, &action)?;
         let updates = match updates_for(&receipt, &action, self.adjuster.local.boot) {
             // A check under the kill switch has charged nothing, which is no mistake of its caller.
-            Err(_) if self.checker.switches.is_killed() => Updates::new(),
+            Err(_) if self.entry_node.switches.is_killed() => Updates::new(),
             Err(ActionError::Nothing { .. }) if !corrections.is_empty() => Updates::new(),
             updates => updates?,
         };
@@ -101,7 +105,9 @@ impl Actions {
             false => self.reserve_room(&updates)?,
         };
         let timing = Timing {
-            deadline: self.checker.deadline_for(now, receipt.terms.caller_timeout),
+            deadline: self
+                .entry_node
+                .deadline_for(now, receipt.terms.caller_timeout),
             ..self.receipt_timing(now, &receipt)
         };
         let lifetime = receipt.lifetime();
@@ -146,12 +152,12 @@ impl Actions {
         CheckError,
     > {
         debug_assert_eq!(request.call, Call::Refund);
-        let mut applied = self.checker.select(now, request)?;
-        self.checker
+        let mut applied = self.entry_node.select(now, request)?;
+        self.entry_node
             .set_terms(request.subject.attributes(), None, &mut applied);
         let updates = updates_without_receipt(&applied);
         let unix = self.clock.unix_origin().saturating_add(now);
-        let policies = self.checker.policies.load();
+        let policies = self.entry_node.policies.load();
         let corrections = Corrections::of_refund(
             self.observer.get().cloned(),
             &policies,
@@ -163,7 +169,7 @@ impl Actions {
             let room = self.reserve_room(&updates)?;
             // Without a claim, nothing is gained by waiting for a throttled owner.
             let timing = Timing {
-                deadline: self.checker.least_deadline(now),
+                deadline: self.entry_node.least_deadline(now),
                 ..self.timing(now)
             };
             if self
@@ -207,8 +213,8 @@ impl Actions {
     /// Empties a counter at its owner. A reset that cannot be delivered is not retried.
     pub(crate) async fn reset(&self, key: KeyHash, rule: Rule) -> Result<(), CounterUnreachable> {
         // This node may have its own count for the key, and a cached refusal.
-        self.checker.fallback_counters().reset(key);
-        self.checker.negative_cache().forget(key);
+        self.entry_node.fallback_counters().reset(key);
+        self.entry_node.negative_cache().forget(key);
         let deadline = self.timing(self.clock.now()).deadline;
         let cost = Cost::ZERO;
         let reset = Adjustment {
@@ -221,7 +227,7 @@ impl Actions {
             .deliver_and_read(deadline, Stop::Owner, envelope, None, rule);
         let reading = self.after_credit(reset.request, delivery).await;
         // A refusal that was in flight may have been cached meanwhile.
-        self.checker.negative_cache().forget(key);
+        self.entry_node.negative_cache().forget(key);
         // Otherwise a peer that is cut off later would hold the key to the usage that it remembers.
         for link in self.adjuster.routes.load().links() {
             link.notify_reset(key);
@@ -283,7 +289,7 @@ impl Actions {
                 change: Change::Charge,
             }) = &update.adjustment
         {
-            let closed_keys = &self.checker.traffic.closed_keys;
+            let closed_keys = &self.entry_node.traffic.closed_keys;
             closed_keys.record_settlement(timing.now, request, tenant, &reading.verdict);
         }
         update.response(reading)
@@ -299,11 +305,13 @@ impl Actions {
     ) -> Option<CounterReading> {
         let (adjuster, Timing { now, deadline, .. }) = (&self.adjuster, timing);
         // A refusal that this node has cached may no longer be true.
-        self.checker.negative_cache().forget(adjustment.request.key);
-        self.checker.remember_adjustment(now, &adjustment);
+        self.entry_node
+            .negative_cache()
+            .forget(adjustment.request.key);
+        self.entry_node.remember_adjustment(now, &adjustment);
         let expires = now.saturating_add(adjustment.life_left(timing.min_charge_age));
         if let Some(tenant) = update.tenant.filter(|_| expires > now) {
-            self.checker
+            self.entry_node
                 .negative_cache()
                 .forget(tenant.part_of(adjustment.request.key));
             adjuster
@@ -324,9 +332,9 @@ impl Actions {
         );
         let reading = self.after_credit(update.charge, reading).await.ok()?;
         // A later fallback must not start from the count before this change.
-        let (fallback, key) = (self.checker.fallback_counters(), adjustment.request.key);
+        let (fallback, key) = (self.entry_node.fallback_counters(), adjustment.request.key);
         if fallback.has_last_answer(now, key) {
-            self.checker
+            self.entry_node
                 .remember_reading(self.clock.now(), &update.charge, &reading.verdict);
         }
         Some(reading)
@@ -337,7 +345,7 @@ impl Actions {
         counter: CounterRequest,
         delivery: impl Future<Output = Result<CounterReading, CounterUnreachable>>,
     ) -> impl Future<Output = Result<CounterReading, CounterUnreachable>> {
-        let credit = self.checker.credit();
+        let credit = self.entry_node.credit();
         credit.around_adjustment(counter, delivery, |it| Some(it.as_ref().ok()?.verdict))
     }
 
@@ -348,7 +356,7 @@ impl Actions {
     }
 
     fn timing(&self, now: Nanos) -> Timing {
-        let deadline = self.checker.deadline(now);
+        let deadline = self.entry_node.deadline(now);
         Timing {
             now,
             deadline,

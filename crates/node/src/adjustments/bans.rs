@@ -22,20 +22,20 @@ use super::{
     Adjuster,
     backlog::{BacklogRoom, Stop},
 };
-use crate::{check::Checker, clock::Clock as _};
+use crate::{check::EntryNode, clock::Clock as _};
 
 /// Reports the refusals of a check once it is decided.
 pub(crate) fn count_refusals(
     checked: NowOrLater<Decision>,
     adjuster: &Arc<Adjuster>,
-    checker: &Arc<Checker>,
+    entry_node: &Arc<EntryNode>,
     deadline: Nanos,
 ) -> NowOrLater<Decision> {
     let has_nothing_to_report = |it: &Decision| it.limits.iter().all(|it| refusal_of(it).is_none());
     if matches!(&checked, NowOrLater::Now(decision) if has_nothing_to_report(decision)) {
         return checked;
     }
-    let (adjuster, checker) = (Arc::clone(adjuster), Arc::clone(checker));
+    let (adjuster, entry_node) = (Arc::clone(adjuster), Arc::clone(entry_node));
     NowOrLater::Later(Box::pin(async move {
         let mut decision = checked.resolve().await;
         for limit in &mut decision.limits {
@@ -44,8 +44,8 @@ pub(crate) fn count_refusals(
                 && let Some(banned) = send_failure(&adjuster, limit, refusal, None, deadline).await
             {
                 // The cached refusal dates from before the ban.
-                checker.negative_cache().forget(limit.key);
-                checker.remember_reading(adjuster.local.clock.now(), &limit.request(), &banned);
+                entry_node.negative_cache().forget(limit.key);
+                entry_node.remember_reading(adjuster.local.clock.now(), &limit.request(), &banned);
                 // `banned` is the verdict for a cost of one. The check's own cost may wait longer, or never fit.
                 let waits = limit.verdict.retry_after.zip(banned.retry_after);
                 let retry_after = waits.map(|(own, ban)| own.max(ban));
@@ -62,7 +62,7 @@ pub(crate) fn count_refusals(
 /// Starts the key's ban if a reported response has exhausted the limit. Returns the limit's new state.
 pub(crate) async fn ban_if_exhausted(
     adjuster: Arc<Adjuster>,
-    checker: Arc<Checker>,
+    entry_node: Arc<EntryNode>,
     mut limit: LimitCheck,
 ) -> LimitCheck {
     // A cached refusal may date from before a reset.
@@ -75,10 +75,10 @@ pub(crate) async fn ban_if_exhausted(
             .is_allowed()
             .then(|| adjuster.backlog.reserve(1))
             .flatten();
-        let deadline = checker.deadline(adjuster.local.clock.now());
+        let deadline = entry_node.deadline(adjuster.local.clock.now());
         if let Some(banned) = send_failure(&adjuster, &limit, failure, room, deadline).await {
-            checker.negative_cache().forget(limit.key);
-            checker.remember_reading(adjuster.local.clock.now(), &limit.request(), &banned);
+            entry_node.negative_cache().forget(limit.key);
+            entry_node.remember_reading(adjuster.local.clock.now(), &limit.request(), &banned);
             limit.verdict = banned;
         }
     }

@@ -31,7 +31,7 @@ use super::{
     corrections::Corrections,
     counter_update::Updates,
 };
-use crate::{check::Checker, clock::Clock as _};
+use crate::{check::EntryNode, clock::Clock as _};
 
 /// A receipt records whole seconds, so its age can exceed the lower bound by this much.
 const AGE_ERROR: Nanos = Nanos::from_millis(2_000);
@@ -60,14 +60,14 @@ const SHORTEST_TIMEOUT: Nanos = Nanos::from_millis(10);
 /// The limits that record used receipts, one for each of [`RECEIPT_LIFETIMES`].
 #[derive(Debug)]
 pub(super) struct Claims {
-    checker: Arc<Checker>,
+    entry_node: Arc<EntryNode>,
     adjuster: Arc<Adjuster>,
     limits: [Arc<Limit>; RECEIPT_LIFETIMES.len()],
 }
 
 impl Claims {
     pub(super) fn new(
-        checker: Arc<Checker>,
+        entry_node: Arc<EntryNode>,
         adjuster: Arc<Adjuster>,
         hash_key: &HashKey,
     ) -> Result<Self, SpecError> {
@@ -83,7 +83,7 @@ impl Claims {
         let degradation = &adjuster.local.degradation;
         degradation.receipt_rules.get_or_init(|| rules.collect());
         Ok(Self {
-            checker,
+            entry_node,
             adjuster,
             limits,
         })
@@ -117,7 +117,7 @@ impl Claims {
         let subject = Subject::Inline { limit, key };
         let request = CheckRequest::new(subject, Call::Claim, Cost::ONE, Mode::Consume);
         let checked = self
-            .checker
+            .entry_node
             .claim(now, timing.deadline, &request)
             .map_err(|_never| ActionError::Unknown)?;
         let decision = checked.resolve().await;

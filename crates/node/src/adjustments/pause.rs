@@ -17,11 +17,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 impl Actions {
     /// Pauses a key for at least `length`. Returns the time until its pause ends.
     pub(crate) async fn pause(&self, key: KeyHash, length: Nanos) -> Result<Nanos, PauseError> {
-        let deadline = self.checker.deadline(self.clock.now());
+        let deadline = self.entry_node.deadline(self.clock.now());
         while self.clock.now() < deadline {
             if let Some(verdict) = self.pause_at_owner(deadline, key, length).await {
                 // A cached refusal would state too short a wait.
-                self.checker.negative_cache().forget(key);
+                self.entry_node.negative_cache().forget(key);
                 return Ok(verdict.reset_after);
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -32,10 +32,10 @@ impl Actions {
     /// Turns an admitted check into a refusal if one of its keys was paused while it waited for its turn. If an owner
     /// does not respond, the admission stands.
     pub(crate) async fn confirm_turn(&self, decided_at: Nanos, decision: &mut Decision) {
-        if self.checker.switches.is_killed() || self.checker.switches.is_shadow() {
+        if self.entry_node.switches.is_killed() || self.entry_node.switches.is_shadow() {
             return;
         }
-        let deadline = self.checker.deadline(self.clock.now());
+        let deadline = self.entry_node.deadline(self.clock.now());
         let readings = decision
             .limits
             .iter()

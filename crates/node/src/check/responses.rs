@@ -8,10 +8,10 @@ use tollgate_limit::{
     Outcome, Reason,
 };
 
-use super::{Checker, Observers};
+use super::{EntryNode, Observers};
 use crate::{clock::Clock as _, telemetry::hot_keys::Sample};
 
-impl Checker {
+impl EntryNode {
     /// Charges a response to each of these limits, and passes each result through `finish`.
     ///
     /// Each is a check of its own, so that a ban by one limit does not keep the others from counting.
@@ -38,7 +38,7 @@ impl Checker {
             };
             charged.resolve()
         }));
-        let checker = Arc::clone(self);
+        let entry_node = Arc::clone(self);
         let id = self.next_id();
         // A task, so that a caller who disconnects cannot separate the last charge from its ban.
         let task = tokio::spawn(async move {
@@ -49,7 +49,7 @@ impl Checker {
                     .flat_map(|charge| charge.limits),
             );
             let decision = Decision::new(id, join_all(limits.into_iter().map(finish)).await);
-            checker.notify(observers, &decision);
+            entry_node.notify(observers, &decision);
             decision
         });
         NowOrLater::Later(Box::pin(async move {
@@ -72,7 +72,7 @@ impl Checker {
             &limit.node,
         );
         let marked = self.charge_alone(now, status, marker);
-        let checker = Arc::clone(self);
+        let entry_node = Arc::clone(self);
         NowOrLater::Later(Box::pin(async move {
             // A marker that no node could decide has another outcome, so its response counts.
             let is_repeat =
@@ -80,7 +80,7 @@ impl Checker {
             if marked.resolve().await.limits.iter().any(is_repeat) {
                 limit.role = LimitRole::NeedsRoom;
             }
-            let charged = checker.charge_alone(checker.clock.now(), status, limit);
+            let charged = entry_node.charge_alone(entry_node.clock.now(), status, limit);
             charged.resolve().await
         }))
     }

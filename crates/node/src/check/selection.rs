@@ -14,13 +14,13 @@ use tollgate_limit::{
     NodeId, Policy, Subject,
 };
 
-use super::Checker;
+use super::EntryNode;
 use crate::clock::Clock as _;
 
 /// The limits of a check for which one allocation suffices.
 const USUAL_LIMITS: usize = 2;
 
-impl Checker {
+impl EntryNode {
     /// The limits of a check. The list becomes that of its decision.
     #[inline]
     pub(crate) fn select(

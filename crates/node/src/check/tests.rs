@@ -20,7 +20,7 @@ use crate::node::tests::cluster::{Cluster, key_of, limit};
 async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
     let cluster = Cluster::start(2, vec![limit("user", 1, Fallback::Deny)]).await;
     let node = &cluster.nodes[0];
-    let forwarder = &node.checker.pipeline.dispatcher.forwarder;
+    let forwarder = &node.entry_node.pipeline.dispatcher.forwarder;
     let policies = node.policies();
     let limit = &policies.policy("default").unwrap().limits()[0];
     for (number, finality) in [(1_u16, Finality::Final), (1_000, Finality::Provisional)] {
@@ -97,7 +97,7 @@ async fn the_fast_path_decides_as_the_stages_do() {
     let limits = sizes.map(|(name, size)| limit(name, size, Fallback::Deny));
     let cluster = Cluster::start(1, limits.into()).await;
     let node = &cluster.nodes[0];
-    let (pipeline, now) = (&node.checker.pipeline, node.now());
+    let (pipeline, now) = (&node.entry_node.pipeline, node.now());
     let cases: [&[_]; 7] = [
         &[("small", Charge, Enforced)],
         &[("small", NeedsRoom, Enforced)],
@@ -137,7 +137,7 @@ async fn the_fast_path_decides_as_the_stages_do() {
 /// Decides a check of the first node by its fallback, and returns the verdict.
 fn fall_back(cluster: &Cluster, user: &str, mode: Mode) -> Verdict {
     let (node, limit) = (&cluster.nodes[0], cluster.limit(0, "user"));
-    let dispatcher = &node.checker.pipeline.dispatcher;
+    let dispatcher = &node.entry_node.pipeline.dispatcher;
     let selection = CounterRequest {
         key: key_of(&limit, "user", user),
         rule: *limit.representative_rule().unwrap(),

@@ -44,6 +44,6 @@ impl Node {
             .local
             .degradation
             .cause_as_peer(self.now(), &check.request());
-        cause.is_some() || self.checker.peek(check).resolve().await.is_degraded()
+        cause.is_some() || self.entry_node.peek(check).resolve().await.is_degraded()
     }
 }

@@ -49,7 +49,7 @@ impl Node {
     /// Hands off this node's slots while it keeps serving, and again if more arrive meanwhile. Takes at most 6.3
     /// seconds, or 7.3 if more slots arrive near the end.
     pub async fn hand_over(&self) {
-        self.checker.credit().stop();
+        self.entry_node.credit().stop();
         // Mark the failover counts as finished, so that the keys' owners can merge them into their own counts.
         self.local.store.end_failovers(self.clock.now());
         if self.persister.is_some() && self.has_peers() {
@@ -207,7 +207,7 @@ impl Node {
     /// Whether adjustments or failover counts are still on their way. The last node has no peer to send the counts to.
     fn has_undelivered_changes(&self) -> bool {
         let routes = self.routes.load();
-        self.checker.credit().has_scheduled_charges()
+        self.entry_node.credit().has_scheduled_charges()
             || self.adjuster.backlog.is_in_use()
             || routes.links().any(|link| link.has_pending_adjustments())
             || (routes.view.has_handoff_target() && !self.local.unreported.is_empty())

@@ -163,9 +163,9 @@ impl Maintenance {
             self.next_cache_sweep = now.saturating_add(CACHE_SWEEP_INTERVAL);
             node.server.callers.sweep(now);
             node.fallback.last_answers.sweep(now);
-            node.checker.pipeline.cache.refusals.sweep(now);
-            node.checker.pipeline.cache.peeks.sweep(now);
-            node.checker.credit().accounts.sweep(now);
+            node.entry_node.pipeline.cache.refusals.sweep(now);
+            node.entry_node.pipeline.cache.peeks.sweep(now);
+            node.entry_node.credit().accounts.sweep(now);
         }
     }
 

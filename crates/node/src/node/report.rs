@@ -154,7 +154,7 @@ impl Node {
             store: self.store_stats(),
             receipts: self.local.store.receipt_memory(),
             fallback_keys: self.fallback.keys(),
-            cached_refusals: self.checker.pipeline.cache.refusals.len(),
+            cached_refusals: self.entry_node.pipeline.cache.refusals.len(),
             lost_adjustments,
             degraded_decisions: Cause::ALL.iter().map(degraded).collect(),
         }

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     adjustments::{Actions, Adjuster, router::AdjustmentRouter},
-    check::{Checker, Credit, Forwarder, Pipeline},
+    check::{Credit, EntryNode, Forwarder, Pipeline},
     clock::{Clock as _, TokioClock},
     config::{ControlHost, NodeConfig, Surroundings},
     credentials::Credentials,
@@ -218,11 +218,11 @@ impl NodeSetup {
         let shared = self.build_shared_state(boot, &policies, &network)?;
         let adjuster = Arc::new(shared.adjuster());
         let replication = Arc::new(shared.replication_driver());
-        let checker = Arc::new(shared.checker(config, Arc::clone(&policies), &adjuster));
-        let server = Arc::new(shared.peer_server(config, &policies, &adjuster, &checker));
+        let entry_node = Arc::new(shared.entry_node(config, Arc::clone(&policies), &adjuster));
+        let server = Arc::new(shared.peer_server(config, &policies, &adjuster, &entry_node));
         Ok(Node {
-            actions: Arc::new(Actions::new(config, &checker, &adjuster)?),
-            direct_counters: Arc::new(DirectCounters::new(config, &checker, &adjuster)?),
+            actions: Arc::new(Actions::new(config, &entry_node, &adjuster)?),
+            direct_counters: Arc::new(DirectCounters::new(config, &entry_node, &adjuster)?),
             config: config.clone(),
             clock: self.surroundings.clock.clone(),
             transport: network.transport,
@@ -235,7 +235,7 @@ impl NodeSetup {
             operator_state: shared.operator_state,
             traffic: shared.traffic,
             inspection_permits: Semaphore::new(MAX_INSPECTIONS),
-            checker,
+            entry_node,
             server,
             adjuster,
             replication,
@@ -298,11 +298,11 @@ impl SharedState {
         config: &NodeConfig,
         policies: &Policies,
         adjuster: &Adjuster,
-        checker: &Checker,
+        entry_node: &EntryNode,
     ) -> PeerServer {
         PeerServer {
             router: Arc::downgrade(&adjuster.router),
-            credit: Arc::downgrade(checker.credit()),
+            credit: Arc::downgrade(entry_node.credit()),
             statuses: Arc::clone(&self.statuses),
             introductions: self.control.introductions(),
             local: Arc::clone(&self.local),
@@ -344,12 +344,12 @@ impl SharedState {
         }
     }
 
-    fn checker(
+    fn entry_node(
         &self,
         config: &NodeConfig,
         policies: Arc<Policies>,
         adjuster: &Adjuster,
-    ) -> Checker {
+    ) -> EntryNode {
         let credit = Credit::new(&self.local, &self.routes, &adjuster.backlog, &self.fallback);
         let forwarder = Forwarder {
             local: Arc::clone(&self.local),
@@ -361,7 +361,7 @@ impl SharedState {
             fallback_counters: Arc::clone(&self.fallback),
         };
         let router = Arc::clone(&adjuster.router);
-        Checker::new(
+        EntryNode::new(
             Pipeline::new(forwarder, router, Arc::clone(&self.traffic)),
             policies,
             Arc::clone(&self.operator_state),
@@ -382,7 +382,7 @@ fn start_persistence(
     }
     persistence
         .replay
-        .set_limit_worths(limit_worths(&node.checker.policies.load()));
+        .set_limit_worths(limit_worths(&node.entry_node.policies.load()));
     let persister = Persister::start(persistence, &node.local, host)?;
     persister.advance(node.now(), &node.view());
     Ok(persister)

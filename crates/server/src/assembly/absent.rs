@@ -53,11 +53,11 @@ pub(super) mod http {
 
     pub(in crate::assembly) fn start(
         _: &NodeSettings,
-        adapter: &NodeAdapter,
+        service: &Service,
         _: BoundSockets,
         _: Protocols,
     ) -> Result<FrontEnds, StartError> {
-        Ok(FrontEnds::new(0, adapter.essential_tasks().clone()))
+        Ok(FrontEnds::new(0, service.essential_tasks().clone()))
     }
 }
 
@@ -80,7 +80,7 @@ pub(super) mod protocols {
             &self,
             _: &NodeSettings,
             _: &Node,
-            _: &NodeAdapter,
+            _: &Service,
             _: &Credentials,
         ) -> Result<Vec<Watch>, StartError> {
             Ok(Vec::new())
@@ -90,7 +90,7 @@ pub(super) mod protocols {
             self,
             _: &mut FrontEnds,
             _: &NodeSettings,
-            _: &NodeAdapter,
+            _: &Service,
             _: BoundSockets,
             _: &H,
         ) -> Result<(), StartError> {
@@ -136,7 +136,7 @@ pub(super) mod events {
         Ok(None)
     }
 
-    pub(crate) fn start(sinks: Sinks, _: &Node, _: &NodeAdapter) -> std::io::Result<Writer> {
+    pub(crate) fn start(sinks: Sinks, _: &Node, _: &Service) -> std::io::Result<Writer> {
         match sinks {}
     }
 }

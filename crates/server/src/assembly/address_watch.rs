@@ -11,14 +11,14 @@ use tollgate_config::{QuicSettings, own_address};
 use tollgate_node::Node;
 use tracing::warn;
 
-use crate::service::NodeAdapter;
+use crate::service::Service;
 
 const PERIOD: Duration = Duration::from_secs(3);
 /// How many periods `status` mentions a change of address.
 const NOTICE_PERIODS: u32 = 20;
 
 /// Runs for as long as the node, unless the address was never local, as behind NAT.
-pub(super) async fn run(node: Arc<Node>, edge: Arc<NodeAdapter>, quic: QuicSettings) {
+pub(super) async fn run(node: Arc<Node>, edge: Arc<Service>, quic: QuicSettings) {
     let mut ip = quic.advertise.ip();
     if ip.is_loopback() || own_address::is_local(ip) != Some(true) {
         return;

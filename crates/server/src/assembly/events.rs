@@ -7,7 +7,7 @@ use tollgate_events::{Events, Process};
 pub(super) use tollgate_events::{Sinks, Writer};
 use tollgate_node::{Clock as _, Node};
 
-use crate::{StartError, service::NodeAdapter};
+use crate::{StartError, service::Service};
 
 pub(super) fn open(file: &NodeSettings) -> Result<Option<Sinks>, StartError> {
     let sinks = file
@@ -17,7 +17,7 @@ pub(super) fn open(file: &NodeSettings) -> Result<Option<Sinks>, StartError> {
     sinks.transpose().map_err(StartError::system)
 }
 
-pub(super) fn start(sinks: Sinks, node: &Node, adapter: &NodeAdapter) -> io::Result<Writer> {
+pub(super) fn start(sinks: Sinks, node: &Node, service: &Service) -> io::Result<Writer> {
     let process = Process {
         cluster: node.config().cluster.to_string(),
         node: node.config().node.to_string(),
@@ -26,6 +26,6 @@ pub(super) fn start(sinks: Sinks, node: &Node, adapter: &NodeAdapter) -> io::Res
     };
     let events = Events::new(process, node.clock().clone(), sinks.outboxes());
     let events = Arc::new(events);
-    adapter.enable_events(&events);
+    service.enable_events(&events);
     Writer::start(events, sinks, node.essential_tasks())
 }

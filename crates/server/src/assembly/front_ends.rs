@@ -15,7 +15,7 @@ use tollgate_api::{
 use tollgate_node::{EssentialTasks, Node};
 
 use super::sockets::{SocketFile, Sockets};
-use crate::{StartError, service::NodeAdapter};
+use crate::{StartError, service::Service};
 
 /// Delayed responses are released this long after the node begins to leave, even if handoff takes longer.
 const DELAYED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -125,11 +125,7 @@ impl FrontEnds {
 }
 
 /// Serves the client protocol. Its streams share the QUIC endpoint of the peers and end with it, after the drain.
-pub(super) async fn serve_clients(
-    node: Arc<Node>,
-    adapter: Arc<NodeAdapter>,
-    budget: RequestBudget,
-) {
+pub(super) async fn serve_clients(node: Arc<Node>, service: Arc<Service>, budget: RequestBudget) {
     while let Some(authorized) = node.next_authorized_stream().await {
         let access = if authorized.may_adjust {
             ClientAccess::Adjust
@@ -141,7 +137,7 @@ pub(super) async fn serve_clients(
         let serving = serve_stream(
             stream.receive,
             stream.send,
-            Arc::clone(&adapter),
+            Arc::clone(&service),
             access,
             budget.clone(),
             withdrawal,

@@ -7,19 +7,19 @@ use tollgate_api::{Http, HttpConfig};
 use tollgate_config::{Listener, NodeSettings};
 
 use super::{front_ends::FrontEnds, protocols::Protocols, sockets::BoundSockets};
-use crate::{StartError, service::NodeAdapter};
+use crate::{StartError, service::Service};
 
 /// File descriptors that clients cannot take: for listeners, saved counters, reloads and DNS.
 const RESERVED_DESCRIPTORS: u64 = 128;
 
 pub(super) fn start(
     file: &NodeSettings,
-    adapter: &Arc<NodeAdapter>,
+    service: &Arc<Service>,
     mut bound: BoundSockets,
     protocols: Protocols,
 ) -> Result<FrontEnds, StartError> {
     let descriptors = descriptors_for_clients();
-    let mut front_ends = FrontEnds::new(descriptors, adapter.essential_tasks().clone());
+    let mut front_ends = FrontEnds::new(descriptors, service.essential_tasks().clone());
     let (defaults, settings) = (HttpConfig::default(), &file.front_ends);
     let config = HttpConfig {
         trusted_proxies: file.http.trusted_proxies.clone(),
@@ -39,9 +39,9 @@ pub(super) fn start(
         unauthenticated: front_ends.unauthenticated.clone(),
         ..defaults
     };
-    let http = Arc::new(Http::new(config, Arc::clone(adapter), Arc::clone(adapter)));
+    let http = Arc::new(Http::new(config, Arc::clone(service), Arc::clone(service)));
     let sockets = mem::take(&mut bound.http);
-    protocols.start(&mut front_ends, file, adapter, bound, &http)?;
+    protocols.start(&mut front_ends, file, service, bound, &http)?;
     // Last, so that every listener accepts by the time `/readyz` responds.
     front_ends.start("HTTP listener", http, sockets)?;
     Ok(front_ends)

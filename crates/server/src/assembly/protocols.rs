@@ -15,7 +15,7 @@ use super::{front_ends::FrontEnds, sockets::BoundSockets};
 use crate::{
     StartError, http3,
     reload::{GrpcFiles, Watch},
-    service::NodeAdapter,
+    service::Service,
 };
 
 /// Startup calls the methods in their order here.
@@ -40,14 +40,14 @@ impl Protocols {
         &mut self,
         file: &NodeSettings,
         node: &Arc<Node>,
-        adapter: &Arc<NodeAdapter>,
+        service: &Arc<Service>,
         credentials: &Credentials,
     ) -> Result<Vec<Watch>, StartError> {
         if file.quic.http3 && file.http_port.is_some() {
             self.http3 = Some(node.offer_http3(credentials).map_err(StartError::system)?);
         }
         let mut watches = Vec::new();
-        self.grpc = mem::take(&mut self.files).activate(file, adapter, &mut watches);
+        self.grpc = mem::take(&mut self.files).activate(file, service, &mut watches);
         Ok(watches)
     }
 
@@ -55,21 +55,21 @@ impl Protocols {
         self,
         front_ends: &mut FrontEnds,
         file: &NodeSettings,
-        adapter: &Arc<NodeAdapter>,
+        service: &Arc<Service>,
         bound: BoundSockets,
-        http: &Arc<Http<NodeAdapter, NodeAdapter>>,
+        http: &Arc<Http<Service, Service>>,
     ) -> Result<(), StartError> {
-        let without_policies = &adapter.front_ends_without_policies;
+        let without_policies = &service.front_ends_without_policies;
         let mut config = self.grpc;
-        if let Some(service) = &config.envoy {
-            http.enable_envoy(Arc::clone(service));
+        if let Some(envoy) = &config.envoy {
+            http.enable_envoy(Arc::clone(envoy));
             without_policies.lock().push("Envoy's rate limit service");
         }
         config.tls = bound.tls.config(Listener::Grpc);
         config.verifies_clients = bound.tls.verifies_clients(Listener::Grpc);
         config.budget = front_ends.budget.clone();
         config.unauthenticated = front_ends.unauthenticated.clone();
-        let grpc = Grpc::new(config, adapter.clone(), http.protocols());
+        let grpc = Grpc::new(config, service.clone(), http.protocols());
         front_ends.start("gRPC listener", Arc::new(grpc), bound.grpc)?;
 
         if !bound.redis.is_empty() {
@@ -83,7 +83,7 @@ impl Protocols {
         config.verifies_clients = bound.tls.verifies_clients(Listener::Redis);
         config.budget = front_ends.budget.clone();
         config.unauthenticated = front_ends.unauthenticated.clone();
-        let redis = Redis::new(config, adapter.clone(), http.protocols());
+        let redis = Redis::new(config, service.clone(), http.protocols());
         front_ends.start("Redis listener", Arc::new(redis), bound.redis)?;
 
         if let Some(connections) = self.http3 {

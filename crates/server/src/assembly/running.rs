@@ -11,7 +11,7 @@ use tollgate_node::Node;
 use tracing::{error, info, warn};
 
 use super::{events::Writer, front_ends::FrontEnds, traces::Traces};
-use crate::{StartError, reload::Watcher, service::NodeAdapter};
+use crate::{StartError, reload::Watcher, service::Service};
 
 /// The time limit for leaving the cluster.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(9);
@@ -24,7 +24,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
 /// A node that serves clients.
 pub struct Running {
     pub node: Arc<Node>,
-    pub adapter: Arc<NodeAdapter>,
+    pub service: Arc<Service>,
     pub front_ends: FrontEnds,
     /// The UDP socket, whose port is free once all its references are gone.
     pub socket: Arc<dyn fmt::Debug + Send + Sync>,
@@ -44,7 +44,7 @@ impl Running {
 
     /// Leaves the cluster once `stop` completes, an essential task fails, or the cluster is too old to join.
     pub async fn serve_until(self, stop: impl Future<Output = ()>) -> Result<(), StartError> {
-        let (node, adapter) = (&self.node, &self.adapter);
+        let (node, service) = (&self.node, &self.service);
         let tasks = node.essential_tasks();
         let mut join_failure = None;
         let has_failed = tokio::select! {
@@ -63,7 +63,7 @@ impl Running {
             error!(node_id = %name, task, "an essential task has stopped");
         }
         info!(node_id = %name, "the node leaves");
-        adapter.leave();
+        service.leave();
         shut_down(node, self.front_ends, self.traces, self.events).await;
         info!(node_id = %name, "the node has left");
         if let Some(cause) = join_failure {

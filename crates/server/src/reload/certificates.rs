@@ -9,13 +9,13 @@ use tollgate_node::{
 };
 
 use super::Source;
-use crate::service::NodeAdapter;
+use crate::service::Service;
 
 /// The certificate files of a running node.
 #[derive(Debug)]
 pub(crate) struct CertificateSource {
     files: CredentialFiles,
-    adapter: Arc<NodeAdapter>,
+    service: Arc<Service>,
     expiry: ExpiryWarnings,
     /// Files that were rejected only because the certificate is not valid yet. They are retried after each
     /// poll.
@@ -23,18 +23,18 @@ pub(crate) struct CertificateSource {
 }
 
 impl CertificateSource {
-    pub(crate) fn new(files: CredentialFiles, adapter: Arc<NodeAdapter>) -> Self {
+    pub(crate) fn new(files: CredentialFiles, service: Arc<Service>) -> Self {
         Self {
             files,
-            adapter,
+            service,
             expiry: ExpiryWarnings::default(),
             not_yet_valid: None,
         }
     }
 
     fn activate(&self, texts: &CredentialTexts) -> Result<(), ConfigError> {
-        let credentials = self.adapter.check_credentials(texts)?;
-        self.adapter.replace_credentials(&credentials);
+        let credentials = self.service.check_credentials(texts)?;
+        self.service.replace_credentials(&credentials);
         Ok(())
     }
 }
@@ -66,7 +66,7 @@ impl Source for CertificateSource {
             result
         });
         if let Err(error) = result {
-            self.adapter.reject_credentials(&error);
+            self.service.reject_credentials(&error);
         }
     }
 
@@ -74,11 +74,11 @@ impl Source for CertificateSource {
         // The CA's clock may be slightly ahead of this node's.
         if let Some(texts) = self
             .not_yet_valid
-            .take_if(|texts| self.adapter.check_credentials(texts).is_ok())
+            .take_if(|texts| self.service.check_credentials(texts).is_ok())
         {
             self.apply(Ok(texts));
         }
-        let lifetime = self.adapter.certificate();
+        let lifetime = self.service.certificate();
         let Lifetime {
             until_unix_seconds, ..
         } = lifetime;

@@ -14,7 +14,7 @@ use tollgate_envoy::{Config, Unit};
 use tracing::{error, info, warn};
 
 use super::{Source, Watch};
-use crate::service::NodeAdapter;
+use crate::service::Service;
 
 /// The validated files, loaded before any port is bound.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ impl GrpcFiles {
     pub(crate) fn activate(
         self,
         file: &NodeSettings,
-        adapter: &Arc<NodeAdapter>,
+        service: &Arc<Service>,
         watches: &mut Vec<Watch>,
     ) -> GrpcConfig {
         let mut grpc = GrpcConfig::default();
@@ -44,9 +44,9 @@ impl GrpcFiles {
         grpc.tokens = Some(file.front_ends.grpc_tokens.active.clone());
         grpc.max_connection_age = Some(file.front_ends.grpc_connection_age);
         if let (Some(settings), Some((folder, digest))) = (file.envoy.clone(), self.envoy) {
-            let service = service(file, &settings, adapter);
-            let source = EnvoySource::new(settings, service, folder, Arc::clone(adapter));
-            grpc.envoy = Some(Arc::clone(&source.service));
+            let envoy = envoy(file, &settings, service);
+            let source = EnvoySource::new(settings, envoy, folder, Arc::clone(service));
+            grpc.envoy = Some(Arc::clone(&source.envoy));
             watches.push(Watch::new(source, digest));
         }
         grpc
@@ -54,10 +54,10 @@ impl GrpcFiles {
 }
 
 /// Envoy's service, still without rules.
-fn service(
+fn envoy(
     file: &NodeSettings,
     settings: &EnvoySettings,
-    adapter: &Arc<NodeAdapter>,
+    service: &Arc<Service>,
 ) -> RateLimitService {
     for variable in unsupported_ratelimit_variables() {
         warn!(variable, "ignoring a variable of envoyproxy/ratelimit");
@@ -71,7 +71,7 @@ fn service(
     if options.shadow_mode {
         warn!("envoy.shadow_mode is on: this node refuses no request of Envoy");
     }
-    RateLimitService::new(Config::default(), options, adapter.clone())
+    RateLimitService::new(Config::default(), options, service.clone())
         .with_response_headers(file.front_ends.envoy_headers.clone())
 }
 
@@ -98,9 +98,9 @@ impl EnvoyFolder {
 
 #[derive(Debug)]
 struct EnvoySource {
-    service: Arc<RateLimitService>,
+    envoy: Arc<RateLimitService>,
     settings: EnvoySettings,
-    adapter: Arc<NodeAdapter>,
+    service: Arc<Service>,
     fingerprint: u64,
     domains: usize,
     /// The files of the active configuration.
@@ -111,17 +111,17 @@ impl EnvoySource {
     /// Gives the service its first configuration.
     fn new(
         settings: EnvoySettings,
-        service: RateLimitService,
+        envoy: RateLimitService,
         folder: EnvoyFolder,
-        adapter: Arc<NodeAdapter>,
+        service: Arc<Service>,
     ) -> Self {
         if folder.loaded.is_empty() {
             warn!(folder = %settings.config.display(), "the Envoy configuration folder has no files");
         }
         let mut source = Self {
-            service: Arc::new(service),
+            envoy: Arc::new(envoy),
             settings,
-            adapter,
+            service,
             fingerprint: 0,
             domains: 0,
             loaded: Vec::new(),
@@ -155,9 +155,9 @@ impl EnvoySource {
         let config = folder.config;
         let old = std::mem::replace(&mut self.fingerprint, config.fingerprint());
         self.domains = config.domains().len();
-        self.adapter.replace_long_envoy_rules(long_rules(&config));
-        self.service.replace_config(config);
-        self.adapter
+        self.service.replace_long_envoy_rules(long_rules(&config));
+        self.envoy.replace_config(config);
+        self.service
             .replace_envoy_fingerprint(old, self.fingerprint);
     }
 }
@@ -191,11 +191,11 @@ impl Source for EnvoySource {
         match read.and_then(|texts| self.parse(&texts)) {
             Ok(folder) => {
                 self.activate(folder);
-                self.adapter.envoy_reloads.record_success();
+                self.service.envoy_reloads.record_success();
                 info!(domains = self.domains, "reloaded the Envoy configuration");
             }
             Err(error) => {
-                self.adapter.envoy_reloads.record_failure(&error);
+                self.service.envoy_reloads.record_failure(&error);
                 error!(%error, "invalid Envoy configuration; keeping the previous one");
             }
         }

@@ -9,7 +9,7 @@ use tollgate_node::{TokioClock, credentials::Lifetime};
 use tracing::{error, info, warn};
 
 use super::{Source, Watch};
-use crate::{service::NodeAdapter, warnings::certificate_invalidity};
+use crate::{service::Service, warnings::certificate_invalidity};
 
 /// The listeners that use TLS, loaded before any port is bound.
 #[derive(Clone, Debug)]
@@ -42,13 +42,13 @@ impl TlsListeners {
     }
 
     /// The watches that keep each [`Self::config`] current.
-    pub(crate) fn watch(&self, adapter: &Arc<NodeAdapter>) -> Vec<Watch> {
+    pub(crate) fn watch(&self, service: &Arc<Service>) -> Vec<Watch> {
         let watches = self.0.iter().cloned().map(|loaded| {
             let source = TlsSource {
                 lifetime: loaded.first_lifetime,
                 retry_at: None,
                 loaded,
-                adapter: Arc::clone(adapter),
+                service: Arc::clone(service),
             };
             source.report_lifetime();
             let digest = source.loaded.first_digest;
@@ -73,7 +73,7 @@ impl TlsListeners {
 
 struct TlsSource {
     loaded: Arc<Loaded>,
-    adapter: Arc<NodeAdapter>,
+    service: Arc<Service>,
     /// Of the active certificate.
     lifetime: Lifetime,
     /// The Unix second at which a rejected certificate becomes valid.
@@ -108,7 +108,7 @@ impl TlsSource {
                 problem, "clients will refuse a listener's certificate"
             );
         }
-        self.adapter
+        self.service
             .listener_certificates
             .lock()
             .insert(listener, self.lifetime);
@@ -141,7 +141,7 @@ impl Source for TlsSource {
         self.retry_at = None;
         let result = read.and_then(|texts| self.activate(&texts));
         let settings = &self.loaded.settings;
-        let reloads = &self.adapter.tls_reloads[settings.listener as usize];
+        let reloads = &self.service.tls_reloads[settings.listener as usize];
         let name = settings.listener.name();
         match result {
             Ok(()) => {

@@ -2,27 +2,27 @@
 
 use std::{path::PathBuf, sync::Arc};
 
-use tollgate_api::Checker as _;
+use tollgate_api::Limiter as _;
 use tollgate_config::{
     ConfigError, DataDir, Digest, FolderTexts, PolicyFile, PolicyFolder, PolicyText, RejectedFile,
     check_no_pipe,
 };
 
 use super::{Source, Watch};
-use crate::service::{NodeAdapter, require_no_meter};
+use crate::service::{Service, require_no_meter};
 
 /// The policy file of a running node.
 #[derive(Debug)]
 pub(crate) struct PolicySource {
     pub(crate) file: PathBuf,
     pub(crate) data: Option<Arc<DataDir>>,
-    pub(crate) adapter: Arc<NodeAdapter>,
+    pub(crate) service: Arc<Service>,
 }
 
 impl PolicySource {
     /// Watches the path as the file or the folder that it was at startup.
     pub(crate) fn watch(self, digest: Digest) -> Watch {
-        match self.adapter.policy_folder() {
+        match self.service.policy_folder() {
             Some(active) => Watch::new(FolderSource { base: self, active }, digest),
             None => Watch::new(self, digest),
         }
@@ -30,16 +30,16 @@ impl PolicySource {
 
     fn activate(&self, new: PolicyFile) -> Result<(), ConfigError> {
         // Every check that names a policy would be an error: a truncated file must not be an outage.
-        if new.policies.is_empty() && self.adapter.has_policies() {
+        if new.policies.is_empty() && self.service.has_policies() {
             let file = self.file.clone();
             return Err(ConfigError::Emptied { file });
         }
-        if !self.adapter.has_events() {
+        if !self.service.has_events() {
             require_no_meter(&new)?;
         }
-        self.adapter.replace_policies(new);
+        self.service.replace_policies(new);
         if let Some(data) = &self.data {
-            self.adapter.save_policies(data);
+            self.service.save_policies(data);
         }
         Ok(())
     }
@@ -62,15 +62,15 @@ impl Source for PolicySource {
     fn apply(&mut self, read: Result<PolicyText, ConfigError>) {
         let mut errors = Vec::new();
         let result = read.and_then(|mut text| {
-            errors = text.fall_back(&self.adapter.network_files());
-            self.activate(text.compile(self.adapter.hash_key())?)
+            errors = text.fall_back(&self.service.network_files());
+            self.activate(text.compile(self.service.hash_key())?)
         });
         errors.extend(
             result
                 .err()
                 .map(|error| RejectedFile::whole(&self.file, error)),
         );
-        self.adapter.record_policy_reload(errors);
+        self.service.record_policy_reload(errors);
     }
 }
 
@@ -96,20 +96,20 @@ impl Source for FolderSource {
     fn apply(&mut self, read: Result<FolderTexts, ConfigError>) {
         let (base, mut errors) = (&self.base, Vec::new());
         let result = read.and_then(|mut texts| {
-            errors = texts.fall_back(&base.adapter.network_files());
+            errors = texts.fall_back(&base.service.network_files());
             let (next, rejected) = self.active.updated(&texts);
             errors.extend(rejected);
             if errors.is_empty() || next != self.active {
-                base.activate(next.compile(&texts, base.adapter.hash_key())?)?;
+                base.activate(next.compile(&texts, base.service.hash_key())?)?;
                 self.active = next;
             }
             Ok(())
         });
         if let Err(error) = result {
             let mut folder = RejectedFile::whole(&base.file, error);
-            folder.is_missing = base.adapter.lacks_policy_files();
+            folder.is_missing = base.service.lacks_policy_files();
             errors.push(folder);
         }
-        base.adapter.record_policy_reload(errors);
+        base.service.record_policy_reload(errors);
     }
 }

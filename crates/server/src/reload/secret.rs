@@ -6,14 +6,14 @@ use tollgate_config::{ConfigError, Digest, SecretFile, check_no_pipe};
 use tollgate_node::TokioClock;
 
 use super::Source;
-use crate::service::NodeAdapter;
+use crate::service::Service;
 
 /// The secrets of a running node.
 #[derive(Debug)]
 pub(crate) struct SecretSource {
     pub(crate) active: SecretFile,
     pub(crate) lifetime: Duration,
-    pub(crate) adapter: Arc<NodeAdapter>,
+    pub(crate) service: Arc<Service>,
 }
 
 impl Source for SecretSource {
@@ -36,27 +36,27 @@ impl Source for SecretSource {
     fn apply(&mut self, read: Result<SecretFile, ConfigError>) {
         let loaded = read.and_then(|file| {
             file.check_replaces(&self.active)?;
-            let credentials = file.credentials(&self.adapter.holder(), self.lifetime)?;
-            self.adapter.replace_credentials(&credentials);
+            let credentials = file.credentials(&self.service.holder(), self.lifetime)?;
+            self.service.replace_credentials(&credentials);
             Ok(file)
         });
         match loaded {
             Ok(file) => self.active = file,
-            Err(error) => self.adapter.reject_credentials(&error),
+            Err(error) => self.service.reject_credentials(&error),
         }
     }
 
     fn after_poll(&mut self) {
-        let expiry = self.adapter.certificate().until_unix_seconds;
+        let expiry = self.service.certificate().until_unix_seconds;
         if !is_renewal_due(TokioClock::system_unix_seconds(), expiry, self.lifetime) {
             return;
         }
         match self
             .active
-            .credentials(&self.adapter.holder(), self.lifetime)
+            .credentials(&self.service.holder(), self.lifetime)
         {
-            Ok(credentials) => self.adapter.renew_credentials(&credentials),
-            Err(error) => self.adapter.reject_credentials(&error),
+            Ok(credentials) => self.service.renew_credentials(&credentials),
+            Err(error) => self.service.reject_credentials(&error),
         }
     }
 }

@@ -7,14 +7,14 @@ use tollgate_config::{ConfigError, Digest, Listener, ListenerTokens, TokenFile, 
 use tracing::{info, warn};
 
 use super::{Source, Watch};
-use crate::service::NodeAdapter;
+use crate::service::Service;
 
 /// The token files of one listener.
 pub(crate) struct TokenSource {
     listener: Listener,
     files: Vec<TokenFile>,
     active: TokenSet,
-    adapter: Arc<NodeAdapter>,
+    service: Arc<Service>,
 }
 
 impl TokenSource {
@@ -22,14 +22,14 @@ impl TokenSource {
     pub(crate) fn start(
         listener: Listener,
         tokens: &ListenerTokens,
-        adapter: &Arc<NodeAdapter>,
+        service: &Arc<Service>,
     ) -> Option<Watch> {
         let files = &tokens.files;
         let mut source = Self {
             files: files.clone(),
             listener,
             active: tokens.active.clone(),
-            adapter: Arc::clone(adapter),
+            service: Arc::clone(service),
         };
         let texts = Vec::from_iter(files.iter().map(TokenFile::read));
         let digest = TokenText::digest(&texts);
@@ -60,7 +60,7 @@ impl TokenSource {
         for warning in &warnings {
             warn!(warning, "a token file is unusable");
         }
-        self.adapter
+        self.service
             .token_warnings
             .lock()
             .insert(self.listener, warnings);

@@ -16,7 +16,7 @@ use tollgate_node::{Clock as _, Node};
 use tollgate_wire::identity::Phase;
 use tracing::info;
 
-use super::NodeAdapter;
+use super::Service;
 use crate::warnings::policy_fingerprints;
 
 /// Bounds the estimates that wait for their owners. A later check of the key makes up for one that finds no room.
@@ -31,7 +31,7 @@ const ENABLE_EVENTS: &str = match cfg!(feature = "events") {
     }
 };
 
-impl NodeAdapter {
+impl Service {
     /// Starts to create events.
     pub(crate) fn enable_events(&self, events: &Arc<Events>) {
         let node = &self.node;

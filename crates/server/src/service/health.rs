@@ -14,7 +14,7 @@ use tollgate_wire::{
     peer::health::{Finding, HealthReport, MEMBERS},
 };
 
-use super::NodeAdapter;
+use super::Service;
 use crate::warnings::{
     Survey,
     bans::{self, ListedBans},
@@ -61,7 +61,7 @@ impl WarningCounts {
     }
 }
 
-impl NodeAdapter {
+impl Service {
     /// Starts to answer the members' queries for this node's health.
     pub(crate) fn share_health(
         self: &Arc<Self>,
@@ -69,7 +69,7 @@ impl NodeAdapter {
         durability: Durability,
     ) {
         if let Some(min_members) = min_members {
-            let adapter = Arc::clone(self);
+            let service = Arc::clone(self);
             let watcher = cluster_size::watch(
                 min_members,
                 self.node.view_changes(),
@@ -81,15 +81,15 @@ impl NodeAdapter {
                         .chain([view.phase()]);
                     phases.filter(|phase| *phase == Phase::Active).count()
                 },
-                move |warning| *adapter.size_warning.lock() = warning,
+                move |warning| *service.size_warning.lock() = warning,
             );
             tollgate_node::spawn_boxed(async { drop(watcher.await) });
         }
-        let adapter = Arc::downgrade(self);
+        let service = Arc::downgrade(self);
         self.node.set_health_source(Box::new(move || {
-            let report = adapter
+            let report = service
                 .upgrade()
-                .map(|adapter| adapter.health_report(durability));
+                .map(|service| service.health_report(durability));
             let json = report.and_then(|it| serde_json::to_string(&it).ok());
             json.filter(|it| it.len() <= MAX_REPORT_BYTES)
                 .unwrap_or_default()

@@ -19,10 +19,10 @@ use tollgate_limit::{
 };
 use tollgate_node::{Clock as _, Node, TokioClock};
 
-use super::{NodeAdapter, events, health, read_counter, tap};
+use super::{Service, events, health, read_counter, tap};
 use crate::warnings::fair_share;
 
-impl Operator for NodeAdapter {
+impl Operator for Service {
     fn cluster(&self) -> ClusterView {
         self.node.refresh_placements();
         let mut status = self.node.status();

@@ -53,7 +53,7 @@ async fn refused(checks: impl IntoIterator<Item = (Check<'static>, FaultKind, &s
         );
         assert!(fault.message.contains("; expected: "), "{fault}");
     }
-    assert_eq!(client.checker.used(), 0);
+    assert_eq!(client.limiter.used(), 0);
     client.end().await.unwrap();
 }
 

@@ -26,7 +26,7 @@ use tollgate_limit::Nanos;
 use crate::{
     front_end::ByteStream,
     http::withdrawal::{OnClose, STALE_AFTER, Withdrawal},
-    limiter::Checker,
+    limiter::Limiter,
 };
 
 /// Other systems report the peer's close as `POLLHUP`.
@@ -71,9 +71,9 @@ pub(super) struct WatchedStream<S> {
 }
 
 impl<S: ByteStream> WatchedStream<S> {
-    pub(super) fn new(stream: S, checker: Arc<dyn Checker>) -> (Self, Arc<CloseWatch>) {
+    pub(super) fn new(stream: S, limiter: Arc<dyn Limiter>) -> (Self, Arc<CloseWatch>) {
         let watch = Arc::new(CloseWatch {
-            withdrawal: Withdrawal::new(checker),
+            withdrawal: Withdrawal::new(limiter),
             is_supported: Socket::of(&stream).is_some(),
             is_active: AtomicBool::new(false),
         });

@@ -22,7 +22,7 @@ use super::{
 use crate::{
     fault::{ACQUIRE, Fault},
     http::MAX_CHECKS,
-    limiter::{Acted, Checker, submit},
+    limiter::{Acted, Limiter, submit},
     tap::Source,
 };
 
@@ -98,40 +98,40 @@ impl<'a> CheckBody<'a> {
     }
 
     /// Submits the check.
-    pub(crate) fn submit<C: Checker>(
+    pub(crate) fn submit<L: Limiter>(
         self,
         call: Call,
-        checker: &C,
+        limiter: &L,
         (now, trace): (Nanos, Option<TraceContext>),
         turn: Option<Turn>,
     ) -> Result<NowOrLater<Decision>, CheckError> {
         let receipt_ttl = self.ttl_ms.map(|ttl| Nanos::from_millis(ttl.get().into()));
-        self.with_request(call, checker, |request| {
+        self.with_request(call, limiter, |request| {
             request.trace = trace;
             request.turn = turn;
             request.receipt_ttl = receipt_ttl;
-            submit(checker, now, request, || Source::plain("check"))
+            submit(limiter, now, request, || Source::plain("check"))
         })
     }
 
     /// Refunds the check's cost. The outer error rejects a refund with `peek`.
-    pub(crate) fn refund<C: Checker>(
+    pub(crate) fn refund<L: Limiter>(
         self,
-        checker: &C,
+        limiter: &L,
         now: Nanos,
     ) -> Result<Result<Acted, CheckError>, Fault> {
         if self.mode == Mode::Peek {
             return Err(Fault::peeking_refund());
         }
-        Ok(self.with_request(Call::Refund, checker, |request| {
-            checker.refund(now, request)
+        Ok(self.with_request(Call::Refund, limiter, |request| {
+            limiter.refund(now, request)
         }))
     }
 
-    pub(super) fn with_request<C: Checker, T>(
+    pub(super) fn with_request<L: Limiter, T>(
         self,
         call: Call,
-        checker: &C,
+        limiter: &L,
         run: impl FnOnce(&mut CheckRequest<'_>) -> Result<T, CheckError>,
     ) -> Result<T, CheckError> {
         let Self { cost, mode, .. } = self;
@@ -159,7 +159,7 @@ impl<'a> CheckBody<'a> {
                 ))
             }
             CheckSubject::Inline { spec, key } => {
-                let limit = checker.inline_limit(*spec)?;
+                let limit = limiter.inline_limit(*spec)?;
                 run(&mut CheckRequest::new(
                     Subject::Inline { limit, key },
                     call,

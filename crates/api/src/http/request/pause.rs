@@ -11,7 +11,7 @@ use super::{
     inline::InlineBody,
     json::{Members, Object, Value},
 };
-use crate::{fault::Fault, limiter::Checker, limiter::PauseTarget, pause};
+use crate::{fault::Fault, limiter::Limiter, limiter::PauseTarget, pause};
 
 const FIELDS: &str = "one of `for_ms`, `policy`, `attributes`, `limit`, `key`, `cost`";
 const MILLIS: &str = "a whole number of milliseconds";
@@ -37,12 +37,12 @@ impl<'a> PauseRequest<'a> {
         })
     }
 
-    pub(crate) fn targets<C: Checker>(
+    pub(crate) fn targets<L: Limiter>(
         self,
-        checker: &C,
+        limiter: &L,
     ) -> Result<Result<Vec<PauseTarget>, Fault>, CheckError> {
-        self.check.with_request(Call::Acquire, checker, |request| {
-            pause::targets(checker, &request.subject, self.limit_name.as_deref())
+        self.check.with_request(Call::Acquire, limiter, |request| {
+            pause::targets(limiter, &request.subject, self.limit_name.as_deref())
         })
     }
 }

@@ -19,7 +19,7 @@ use super::{ResponseBody, boolean, number, problem::PROBLEM_JSON, string, text};
 use crate::{
     header_families::{Draft, Family, HeaderFamilies},
     http::withdrawal::OnClose,
-    limiter::Checker,
+    limiter::Limiter,
     receipts::ReceiptSealer,
     refusal::{Grounds, Notice, RefusalStyle},
 };
@@ -118,18 +118,18 @@ const PAUSED: &str = "Requests are paused";
 
 /// The response to a check that was decided at `now`. For an acquire, it also has the receipt of
 /// the permits.
-pub(crate) fn respond<C: Checker>(
+pub(crate) fn respond<L: Limiter>(
     decision: &Decision,
     call: Call,
     layout: HeaderLayout,
-    checker: &C,
+    limiter: &L,
     now: Nanos,
     is_minimal: bool,
 ) -> Response<ResponseBody> {
     // A delay is reported only in the body.
     let has_body = !is_minimal || decision.delay() > Nanos::ZERO;
     let style = match call == Call::Acquire {
-        true => refusal_style(decision, checker),
+        true => refusal_style(decision, limiter),
         false => None,
     };
     let form = RefusalForm {
@@ -140,23 +140,23 @@ pub(crate) fn respond<C: Checker>(
         decision,
         has_body.then_some(call),
         (Audience::Service, layout),
-        checker,
+        limiter,
         now,
         form,
     )
 }
 
-fn refusal_style<C: Checker>(decision: &Decision, checker: &C) -> Option<Arc<RefusalStyle>> {
+fn refusal_style<L: Limiter>(decision: &Decision, limiter: &L) -> Option<Arc<RefusalStyle>> {
     let grounds = Grounds::of(decision)?;
-    let of_policy = checker.refusal_style(decision.headline()?.limit.policy());
+    let of_policy = limiter.refusal_style(decision.headline()?.limit.policy());
     RefusalStyle::of_refusal(of_policy, grounds, Some(decision))
 }
 
 /// The response to a forward-auth request, without a body. The caller adds the notice of a refusal.
-pub(crate) fn respond_to_proxy<C: Checker>(
+pub(crate) fn respond_to_proxy<L: Limiter>(
     decision: &Decision,
     families: HeaderFamilies,
-    checker: &C,
+    limiter: &L,
     now: Nanos,
     form: RefusalForm<'_>,
 ) -> Response<ResponseBody> {
@@ -168,7 +168,7 @@ pub(crate) fn respond_to_proxy<C: Checker>(
         decision,
         None,
         (Audience::EndUser, layout),
-        checker,
+        limiter,
         now,
         form,
     )
@@ -188,10 +188,10 @@ pub(crate) fn default_notice(decision: &Decision) -> Option<Notice> {
 }
 
 /// The response to `POST /v1/check-request`: that of an acquire, with the policy's statuses.
-pub(crate) fn respond_to_middleware<C: Checker>(
+pub(crate) fn respond_to_middleware<L: Limiter>(
     decision: &Decision,
     policy: &str,
-    checker: &C,
+    limiter: &L,
     now: Nanos,
     on_close: OnClose<'_>,
     notice: Option<&Notice>,
@@ -199,32 +199,32 @@ pub(crate) fn respond_to_middleware<C: Checker>(
     let form = match decision.is_allowed() {
         true => DEFAULT_FORM,
         false => RefusalForm {
-            decided: checker.deny_status(policy),
-            undecided: checker.undecided_status(policy),
+            decided: limiter.deny_status(policy),
+            undecided: limiter.undecided_status(policy),
             notice,
             refusal_message: None,
         },
     };
     let layout = HeaderLayout {
-        families: checker.headers(policy),
+        families: limiter.headers(policy),
         confirms_withdrawal: on_close.is_requested(),
     };
     render(
         decision,
         Some(Call::Acquire),
         (Audience::EndUser, layout),
-        checker,
+        limiter,
         now,
         form,
     )
 }
 
 /// Writes a body if `body_of` is set. It selects the form for a check or an acquire.
-fn render<C: Checker>(
+fn render<L: Limiter>(
     decision: &Decision,
     body_of: Option<Call>,
     (audience, layout): (Audience, HeaderLayout),
-    checker: &C,
+    limiter: &L,
     now: Nanos,
     form: RefusalForm<'_>,
 ) -> Response<ResponseBody> {
@@ -238,13 +238,13 @@ fn render<C: Checker>(
     let families = headline.map_or(HeaderFamilies::NONE, |_| layout.families);
     let (body, mut headers) = headers::assemble(HeaderLayout { families, ..layout }, |segments| {
         if let Some(call) = body_of {
-            let sealer = ReceiptSealer::at(now, checker);
+            let sealer = ReceiptSealer::at(now, limiter);
             write_body(&mut segments.buffer, decision, call, sealer, form);
         }
         segments.end_segment();
         let Some(headline) = headline else { return };
         if families.contains(Family::XRateLimit) {
-            headers::write_x_rate_limit(segments, headline, checker, now);
+            headers::write_x_rate_limit(segments, headline, limiter, now);
         }
         match families.draft() {
             Some(Draft::Six) => headers::write_draft_6(segments, limits, headline),

@@ -13,7 +13,7 @@ use tollgate_limit::{CheckError, Policies};
 use super::ResponseBody;
 use crate::{
     fault::{Cause, Fault},
-    limiter::Checker,
+    limiter::Limiter,
     operator::CounterError,
 };
 
@@ -101,15 +101,15 @@ impl Problem {
 
     /// The problem of a check. The packages recognise a policy that is not loaded by the status 503 and the field.
     #[cold]
-    pub(crate) fn of_check(error: CheckError, checker: &impl Checker) -> Self {
-        Self::of_proxied_check(error, checker, StatusCode::SERVICE_UNAVAILABLE)
+    pub(crate) fn of_check(error: CheckError, limiter: &impl Limiter) -> Self {
+        Self::of_proxied_check(error, limiter, StatusCode::SERVICE_UNAVAILABLE)
     }
 
     /// Fails with 503 if a policy is unknown, but may be in a rejected file.
-    pub(crate) fn unless_decidable(policy: &str, checker: &impl Checker) -> Result<(), Self> {
-        if checker.lacks_policy_files() && checker.policies().policy(policy).is_none() {
+    pub(crate) fn unless_decidable(policy: &str, limiter: &impl Limiter) -> Result<(), Self> {
+        if limiter.lacks_policy_files() && limiter.policies().policy(policy).is_none() {
             let name = policy.to_owned();
-            return Err(Self::of_check(CheckError::UnknownPolicy { name }, checker));
+            return Err(Self::of_check(CheckError::UnknownPolicy { name }, limiter));
         }
         Ok(())
     }
@@ -117,11 +117,11 @@ impl Problem {
     /// As [`Self::of_check`], with another status for a policy that is not loaded.
     pub(crate) fn of_proxied_check(
         error: CheckError,
-        checker: &impl Checker,
+        limiter: &impl Limiter,
         undecided: StatusCode,
     ) -> Self {
         if let CheckError::UnknownPolicy { name } = &error
-            && checker.lacks_policy_files()
+            && limiter.lacks_policy_files()
         {
             let problem = format!(
                 "policy `{name}` is not loaded, and may be in a file that this node rejected"

@@ -25,14 +25,14 @@ use crate::{
         },
         response::{JSON, ResponseBody, number, problem::Problem, text, to_json},
     },
-    limiter::Checker,
+    limiter::Limiter,
     operator::Operator,
     receipts,
 };
 
 /// `POST /v1/settle`.
-pub(super) async fn settle<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn settle<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response<Body> {
@@ -40,8 +40,8 @@ pub(super) async fn settle<C: Checker, O: Operator>(
 }
 
 /// `POST /v1/refund`.
-pub(super) async fn refund<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn refund<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response<Body> {
@@ -49,8 +49,8 @@ pub(super) async fn refund<C: Checker, O: Operator>(
 }
 
 /// `POST /v1/report`.
-pub(super) async fn report<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn report<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response<Body> {
@@ -58,8 +58,8 @@ pub(super) async fn report<C: Checker, O: Operator>(
 }
 
 /// `POST /v1/release`.
-pub(super) async fn release<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn release<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response<Body> {
@@ -67,8 +67,8 @@ pub(super) async fn release<C: Checker, O: Operator>(
 }
 
 /// `POST /v1/pause`.
-pub(super) async fn pause<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn pause<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response<Body> {
@@ -80,9 +80,9 @@ pub(super) async fn pause<C: Checker, O: Operator>(
             .map_err(|error| request::not_json(&body, &error, EXAMPLE))??;
         caller.scope().require(pause.check.policy())?;
         let length = pause.length;
-        let targets = pause.targets(&*shared.checker);
-        let targets = targets.map_err(|error| Problem::of_check(error, &*shared.checker))??;
-        let paused = crate::pause::apply(&*shared.checker, targets, length).await;
+        let targets = pause.targets(&*shared.limiter);
+        let targets = targets.map_err(|error| Problem::of_check(error, &*shared.limiter))??;
+        let paused = crate::pause::apply(&*shared.limiter, targets, length).await;
         let limits = Vec::from_iter(paused.map_err(pause_problem)?.into_iter().map(
             |(limit, left)| json!({"name": limit.name(), "paused_for_ms": left.ceil_millis()}),
         ));
@@ -95,24 +95,24 @@ fn pause_problem(error: PauseError) -> Problem {
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string())
 }
 
-async fn adjust<C: Checker, O: Operator>(
+async fn adjust<L: Limiter, O: Operator>(
     adjustment: Adjustment,
-    shared: &Shared<C, O>,
+    shared: &Shared<L, O>,
     caller: &Caller,
     request: Request<Body>,
 ) -> Response<Body> {
     let service = authorize_service(shared, caller.origin, &request);
     let incoming = IncomingBody::new(request);
     let limits = shared.body_limits();
-    let result = apply(adjustment, &*shared.checker, service, limits, incoming).await;
+    let result = apply(adjustment, &*shared.limiter, service, limits, incoming).await;
     let response = result.unwrap_or_else(Problem::into_response);
     response.map(Body::new)
 }
 
 /// Parses an adjustment and applies it. `service` is the caller, if it has that role.
-async fn apply<C: Checker>(
+async fn apply<L: Limiter>(
     adjustment: Adjustment,
-    checker: &C,
+    limiter: &L,
     service: Result<Caller, Problem>,
     body_limits: BodyLimits<'_>,
     incoming: IncomingBody<Body>,
@@ -121,7 +121,7 @@ async fn apply<C: Checker>(
     let parsed = AdjustRequest::read(adjustment, &body);
     let parsed =
         parsed.map_err(|error| request::not_json(&body, &error, adjustment.example()))??;
-    let now = checker.now();
+    let now = limiter.now();
     match parsed {
         AdjustRequest::Receipt {
             id,
@@ -130,13 +130,13 @@ async fn apply<C: Checker>(
         } => {
             if let Err(problem) = service
                 && action == Action::Refund
-                && !receipts::is_refund_expected(checker, &id, None)
+                && !receipts::is_refund_expected(limiter, &id, None)
             {
                 return Err(problem);
             }
             let redeemed = match withdraws {
-                true => receipts::withdraw(checker, now, &id).map(Ok),
-                false => receipts::redeem(checker, now, &id, action, CallerTimeout::Patient),
+                true => receipts::withdraw(limiter, now, &id).map(Ok),
+                false => receipts::redeem(limiter, now, &id, action, CallerTimeout::Patient),
             };
             let result = redeemed
                 .map_err(|error| unknown_receipt(adjustment, error.to_string()))??
@@ -148,11 +148,11 @@ async fn apply<C: Checker>(
         AdjustRequest::Limits { id, limits } => {
             let names = Vec::from_iter(limits.iter().map(String::as_str));
             if let Err(problem) = service
-                && !receipts::is_refund_expected(checker, &id, Some(&names))
+                && !receipts::is_refund_expected(limiter, &id, Some(&names))
             {
                 return Err(problem);
             }
-            let result = receipts::refund_limits(checker, now, &id, &names)
+            let result = receipts::refund_limits(limiter, now, &id, &names)
                 .map_err(|error| unknown_receipt(adjustment, error.to_string()))?
                 .await;
             let limits = result.map_err(|error| problem_of(adjustment, error))?;
@@ -160,9 +160,9 @@ async fn apply<C: Checker>(
         }
         AdjustRequest::Check(check) => {
             service?.scope().require(check.policy())?;
-            let refund = check.refund(checker, now)?;
+            let refund = check.refund(limiter, now)?;
             let result = refund
-                .map_err(|error| Problem::of_check(error, checker))?
+                .map_err(|error| Problem::of_check(error, limiter))?
                 .await;
             let limits = result.map_err(|error| problem_of(adjustment, error))?;
             Ok(render(None, &limits))

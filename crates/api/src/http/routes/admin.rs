@@ -19,7 +19,7 @@ use crate::{
             respond, to_json,
         },
     },
-    limiter::Checker,
+    limiter::Limiter,
     operator::{
         Operator,
         json::{ClusterBody, TrafficBody},
@@ -27,8 +27,8 @@ use crate::{
 };
 
 /// `GET /v1/traffic`.
-pub(super) async fn traffic<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn traffic<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
 ) -> Response {
     let (mut view, scope) = (shared.operator.traffic(), caller.scope());
@@ -39,8 +39,8 @@ pub(super) async fn traffic<C: Checker, O: Operator>(
 }
 
 /// `GET /v1/cluster`.
-pub(super) async fn cluster<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn cluster<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
 ) -> Response {
     let mut view = shared.operator.cluster();
@@ -58,8 +58,8 @@ pub(super) async fn cluster<C: Checker, O: Operator>(
 }
 
 /// `DELETE /v1/members/{id}`.
-pub(super) async fn forget_member<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn forget_member<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response {

@@ -23,7 +23,7 @@ use crate::{
         response::{ResponseBody, number, problem::Problem, text},
         withdrawal::{self, OnClose},
     },
-    limiter::Checker,
+    limiter::Limiter,
 };
 
 const MEDIA_TYPE: &str = "application/http";
@@ -55,8 +55,8 @@ pub(in crate::http) fn is_announced(headers: &HeaderMap) -> bool {
 }
 
 /// After an error, nothing has been decided. The responses are in request order.
-pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
-    shared: &Shared<C, O>,
+pub(in crate::http) async fn decide<L: Limiter, O, B: Body<Data = Bytes>>(
+    shared: &Shared<L, O>,
     caller: Caller,
     request: Request<B>,
     on_close: OnClose<'_>,
@@ -78,8 +78,8 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
     Ok(response)
 }
 
-async fn decide_member<C: Checker, O>(
-    shared: &Shared<C, O>,
+async fn decide_member<L: Limiter, O>(
+    shared: &Shared<L, O>,
     caller: &Caller,
     version: Version,
     Member { endpoint, request }: Member,
@@ -91,7 +91,7 @@ async fn decide_member<C: Checker, O>(
     let incoming = IncomingBody::new(request);
     let result = if endpoint == Endpoint::Check {
         let context = shared.check_context(caller.scope(), on_close);
-        check::decide(Call::Check, &*shared.checker, context, incoming).await
+        check::decide(Call::Check, &*shared.limiter, context, incoming).await
     } else if endpoint == Endpoint::CheckRequest {
         check_request::decide(shared, caller.clone(), middleware, incoming, on_close).await
     } else {

@@ -24,7 +24,7 @@ use crate::{
         wait::{Waiters, WaitingCheck},
         withdrawal::OnClose,
     },
-    limiter::Checker,
+    limiter::Limiter,
     receipts::ReceiptSealer,
 };
 
@@ -54,9 +54,9 @@ pub(crate) struct CheckContext<'a> {
 }
 
 /// Handles one check, reservation or acquire.
-pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
+pub(crate) async fn decide<L: Limiter, B: Body<Data = Bytes>>(
     call: Call,
-    checker: &C,
+    limiter: &L,
     context: CheckContext<'_>,
     incoming: IncomingBody<B>,
 ) -> Result<Response<ResponseBody>, Problem> {
@@ -74,7 +74,7 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
         Wait::Turn(max_wait) => Some(max_wait),
     };
     if let Some(max_wait) = max_wait {
-        let families = checker.headers(parse_within(context.scope, &body)?.policy());
+        let families = limiter.headers(parse_within(context.scope, &body)?.policy());
         if body.len() > MAX_WAITING_BODY {
             return Err(Fault::new("body", "too long for `max_wait_ms`", "at most 16 KiB").into());
         }
@@ -83,40 +83,40 @@ pub(crate) async fn decide<C: Checker, B: Body<Data = Bytes>>(
         drop(body);
         let attempt = |turn| {
             on_close.require_caller()?;
-            let checked = parse(&check)?.submit(call, checker, (checker.now(), trace), Some(turn));
-            checked.map_err(|error| Problem::of_check(error, checker))
+            let checked = parse(&check)?.submit(call, limiter, (limiter.now(), trace), Some(turn));
+            checked.map_err(|error| Problem::of_check(error, limiter))
         };
         let waiting = WaitingCheck {
             request: &check,
             max_wait,
             on_close,
         };
-        let turn = context.waiters.until_turn(checker, waiting, attempt);
+        let turn = context.waiters.until_turn(limiter, waiting, attempt);
         // Boxed, so that the future of every other check stays small.
         let decision = Box::pin(turn).await?;
-        let now = checker.now();
-        let response = respond(&decision, call, layout(families), checker, now, is_minimal);
+        let now = limiter.now();
+        let response = respond(&decision, call, layout(families), limiter, now, is_minimal);
         on_close.keep(now, decision);
         return Ok(response);
     }
     on_close.require_caller()?;
-    let mut now = checker.now();
+    let mut now = limiter.now();
     let started_at = now;
     let (families, checked) = {
         let check = parse_within(context.scope, &body)?;
-        let families = checker.headers(check.policy());
-        (families, check.submit(call, checker, (now, trace), None))
+        let families = limiter.headers(check.policy());
+        (families, check.submit(call, limiter, (now, trace), None))
     };
     drop(body);
-    let decision = match checked.map_err(|error| Problem::of_check(error, checker))? {
+    let decision = match checked.map_err(|error| Problem::of_check(error, limiter))? {
         NowOrLater::Now(decision) => decision,
         NowOrLater::Later(decision) => {
             let decision = decision.await;
-            now = checker.now();
+            now = limiter.now();
             decision
         }
     };
-    let response = respond(&decision, call, layout(families), checker, now, is_minimal);
+    let response = respond(&decision, call, layout(families), limiter, now, is_minimal);
     on_close.keep(started_at, decision);
     Ok(response)
 }
@@ -141,8 +141,8 @@ fn parse(body: &[u8]) -> Result<CheckBody<'_>, Problem> {
 }
 
 /// Handles a batch. The results are in request order.
-pub(crate) async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
-    checker: &C,
+pub(crate) async fn decide_batch<L: Limiter, B: Body<Data = Bytes>>(
+    limiter: &L,
     limits: BodyLimits<'_>,
     caller: Caller,
     incoming: IncomingBody<B>,
@@ -158,22 +158,22 @@ pub(crate) async fn decide_batch<C: Checker, B: Body<Data = Bytes>>(
     let mut checks = checks.into_iter();
     loop {
         on_close.require_caller()?;
-        let now = checker.now();
+        let now = limiter.now();
         let mut started = Vec::new();
         for check in checks.by_ref() {
             let checked = check.map_err(Problem::from).and_then(|check| {
                 scope.require(check.policy())?;
-                let checked = check.submit(Call::Check, checker, (now, trace), None);
-                checked.map_err(|error| Problem::of_check(error, checker))
+                let checked = check.submit(Call::Check, limiter, (now, trace), None);
+                checked.map_err(|error| Problem::of_check(error, limiter))
             });
             started.push(decided(checked));
             if started.len().is_multiple_of(CHECKS_PER_CLOCK_READ)
-                && checker.now().saturating_sub(now) >= TIME_SLICE
+                && limiter.now().saturating_sub(now) >= TIME_SLICE
             {
                 break;
             }
         }
-        let sealer = ReceiptSealer::at(now, checker);
+        let sealer = ReceiptSealer::at(now, limiter);
         for result in join_all(started).await {
             write_item(&mut out, &result, sealer);
             if let Ok(decision) = result {

@@ -49,7 +49,7 @@ use crate::{
         },
         withdrawal::OnClose,
     },
-    limiter::Checker,
+    limiter::Limiter,
     refunds::RefundSupport,
     refusal::{Grounds, Notice, RefusalStyle, accepts_html},
     tap::Source,
@@ -84,24 +84,24 @@ impl Middleware {
     }
 }
 
-pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
-    shared: &Shared<C, O>,
+pub(in crate::http) async fn decide<L: Limiter, O, B: Body<Data = Bytes>>(
+    shared: &Shared<L, O>,
     caller: Caller,
     middleware: Middleware,
     incoming: IncomingBody<B>,
     on_close: OnClose<'_>,
 ) -> Result<Response<ResponseBody>, Problem> {
-    let checker = &*shared.checker;
+    let limiter = &*shared.limiter;
     let trace = incoming.trace;
     let body = json_body(shared.body_limits(), incoming, EXAMPLE).await?;
     let request = DescribedRequest::parse(&body)?;
     let name = request.policy();
     caller.scope().require(name)?;
     on_close.require_caller()?;
-    let mut now = checker.now();
+    let mut now = limiter.now();
     let mut started_at = now;
-    let inline = request.inline_limit(checker)?;
-    let start = |now| request.start(checker, now, inline.clone(), middleware.reading, trace);
+    let inline = request.inline_limit(limiter)?;
+    let start = |now| request.start(limiter, now, inline.clone(), middleware.reading, trace);
     let started = match start(now) {
         Ok(started) => started,
         Err(Unstarted::Miswired(fault)) => return Err(fault.into()),
@@ -112,24 +112,24 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
         Ok(NowOrLater::Now(decision)) => decision,
         Ok(NowOrLater::Later(decision)) => {
             let decision = decision.await;
-            now = checker.now();
+            now = limiter.now();
             decision
         }
         Err(error) => {
             return match error.faulty_attribute() {
                 Some(attribute) => {
                     let refusal =
-                        respond(checker, Err(attribute), name, &is_browser, now, on_close);
+                        respond(limiter, Err(attribute), name, &is_browser, now, on_close);
                     Ok(with_fields(refusal, started.fields))
                 }
-                None if inline.is_some() => Err(Problem::of_check(blame_algorithm(error), checker)),
-                None => Err(Problem::of_check(error, checker)),
+                None if inline.is_some() => Err(Problem::of_check(blame_algorithm(error), limiter)),
+                None => Err(Problem::of_check(error, limiter)),
             };
         }
     };
     if shared.waiters.awaits_release(now, &decision).await {
         on_close.require_caller()?;
-        started_at = checker.now();
+        started_at = limiter.now();
         // After a reload in the meantime, the refusal stands.
         if let Some(Ok(checking)) = start(started_at).ok().map(|again| again.checked) {
             let repeated = match checking {
@@ -141,10 +141,10 @@ pub(in crate::http) async fn decide<C: Checker, O, B: Body<Data = Bytes>>(
                 decision = repeated;
             }
         }
-        now = checker.now();
+        now = limiter.now();
         shared.waiters.end_release_wait(now, &decision);
     }
-    let mut response = respond(checker, Ok(&decision), name, &is_browser, now, on_close);
+    let mut response = respond(limiter, Ok(&decision), name, &is_browser, now, on_close);
     let support = RefundSupport {
         reads_entries: middleware.reads_refunds,
     };
@@ -178,8 +178,8 @@ fn with_fields(
 
 /// The response for a decision, or else for the name of an invalid attribute.
 #[inline]
-fn respond<C: Checker>(
-    checker: &C,
+fn respond<L: Limiter>(
+    limiter: &L,
     outcome: Result<&Decision, &str>,
     policy: &str,
     is_browser: &dyn Fn() -> bool,
@@ -188,14 +188,14 @@ fn respond<C: Checker>(
 ) -> Response<ResponseBody> {
     let grounds = outcome.map_or_else(|attribute| Some(Grounds::Invalid(attribute)), Grounds::of);
     let notice = grounds.and_then(|grounds| {
-        let style = RefusalStyle::of_refusal(checker.refusal_style(policy), grounds, outcome.ok());
+        let style = RefusalStyle::of_refusal(limiter.refusal_style(policy), grounds, outcome.ok());
         Some(style?.notice(grounds, is_browser()))
     });
     match outcome {
         Ok(decision) => {
-            respond_to_middleware(decision, policy, checker, now, on_close, notice.as_ref())
+            respond_to_middleware(decision, policy, limiter, now, on_close, notice.as_ref())
         }
-        Err(attribute) => refuse(attribute, checker.deny_status(policy), notice),
+        Err(attribute) => refuse(attribute, limiter.deny_status(policy), notice),
     }
 }
 
@@ -347,13 +347,13 @@ impl<'a> DescribedRequest<'a> {
         }
     }
 
-    fn inline_limit(&self, checker: &impl Checker) -> Result<Option<Arc<Limit>>, Problem> {
+    fn inline_limit(&self, limiter: &impl Limiter) -> Result<Option<Arc<Limit>>, Problem> {
         let Some(limit) = self.fields.limit else {
             return Ok(None);
         };
         let key = self.inline_key();
         let spec = inline::parse(limit, key.iter().map(|(name, _)| name.to_owned()).collect())?;
-        Ok(Some(checker.inline_limit(spec)?))
+        Ok(Some(limiter.inline_limit(spec)?))
     }
 
     fn accepts_html(&self) -> bool {

@@ -27,7 +27,7 @@ use crate::{
             respond,
         },
     },
-    limiter::{Checker, DirectLimiter},
+    limiter::{DirectLimiter, Limiter},
     metrics::RuleMetrics,
     operator::Operator,
 };
@@ -42,7 +42,7 @@ impl Service {
     }
 }
 
-impl<C: Checker, O: Operator> Http<C, O> {
+impl<L: Limiter, O: Operator> Http<L, O> {
     /// Serves Envoy's service on `/json`, `/v1/keys` and `/metrics`. Only the first call has an effect.
     pub fn enable_envoy(&self, service: Arc<RateLimitService>) {
         self.shared.envoy.0.get_or_init(|| service);
@@ -50,8 +50,8 @@ impl<C: Checker, O: Operator> Http<C, O> {
 }
 
 /// `POST /json`.
-pub(super) async fn json<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn json<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<auth::Caller>,
     request: Request<Body>,
 ) -> Response {
@@ -60,8 +60,8 @@ pub(super) async fn json<C: Checker, O: Operator>(
         .unwrap_or_else(|problem| boxed(problem.into_response()))
 }
 
-async fn decide<C: Checker, O: Operator>(
-    shared: &Shared<C, O>,
+async fn decide<L: Limiter, O: Operator>(
+    shared: &Shared<L, O>,
     caller: &auth::Caller,
     request: Request<Body>,
 ) -> Result<Response, Problem> {
@@ -126,9 +126,9 @@ impl DescriptorQuery {
     }
 
     /// Calls `action` with the descriptor's counter.
-    pub(super) fn apply<C, O, T>(
+    pub(super) fn apply<L, O, T>(
         &self,
-        shared: &Shared<C, O>,
+        shared: &Shared<L, O>,
         action: impl FnOnce(&dyn DirectLimiter, &DirectCounter<'_>) -> T,
     ) -> Result<T, Problem> {
         service(shared)?.with_counter(&self.0, action).ok_or_else(|| {
@@ -138,7 +138,7 @@ impl DescriptorQuery {
     }
 }
 
-fn service<C, O>(shared: &Shared<C, O>) -> Result<&Arc<RateLimitService>, Problem> {
+fn service<L, O>(shared: &Shared<L, O>) -> Result<&Arc<RateLimitService>, Problem> {
     let detail = "the Envoy rate limit service is off; set `envoy.config`";
     shared
         .envoy

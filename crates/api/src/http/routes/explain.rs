@@ -23,22 +23,22 @@ use crate::{
             respond, to_json,
         },
     },
-    limiter::Checker,
+    limiter::Limiter,
     operator::{
         Operator,
         json::{CountedResponsesBody, ExplanationBody, LimitExplanationBody},
     },
 };
 
-pub(super) async fn explain<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn explain<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response {
     let body = json_body(shared.body_limits(), IncomingBody::new(request), EXAMPLE).await;
     body.and_then(|body| {
         respond_to(
-            &*shared.checker,
+            &*shared.limiter,
             &*shared.operator,
             &shared.config.trusted_proxies,
             &caller,
@@ -49,7 +49,7 @@ pub(super) async fn explain<C: Checker, O: Operator>(
 }
 
 fn respond_to(
-    checker: &impl Checker,
+    limiter: &impl Limiter,
     operator: &impl Operator,
     trusted_proxies: &[IpNet],
     caller: &Caller,
@@ -60,7 +60,7 @@ fn respond_to(
         let expected = "`policy` and `attributes`";
         Fault::new("limit", "an inline limit always applies", expected)
     })?;
-    let policies = checker.policies();
+    let policies = limiter.policies();
     caller.scope().require_loaded(check.policy(), &policies)?;
     let policy = policies
         .policy(check.policy())
@@ -69,7 +69,7 @@ fn respond_to(
     let names = attributes.iter().map(|(name, _)| name);
     let block = operator.block_for(check.policy(), attributes);
     let body = ExplanationBody {
-        responses: counted_responses(checker, check.policy(), policy, trusted_proxies),
+        responses: counted_responses(limiter, check.policy(), policy, trusted_proxies),
         blocked_by: block.map(|it| it.id.to_string()),
         limits: limits
             // An exemption that applies is named in the reasons of the other limits.
@@ -85,7 +85,7 @@ fn respond_to(
 }
 
 fn counted_responses(
-    checker: &impl Checker,
+    limiter: &impl Limiter,
     name: &str,
     policy: &Policy,
     trusted_proxies: &[IpNet],
@@ -106,8 +106,8 @@ fn counted_responses(
     get.insert_proxied("method", "GET");
     // The recipes can refuse with 429 and 503, whatever the policy says.
     let refusals = [
-        checker.deny_status(name),
-        checker.undecided_status(name),
+        limiter.deny_status(name),
+        limiter.undecided_status(name),
         StatusCode::TOO_MANY_REQUESTS,
         StatusCode::SERVICE_UNAVAILABLE,
     ];

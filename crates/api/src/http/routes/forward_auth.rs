@@ -33,7 +33,7 @@ use crate::{
         },
         withdrawal::OnClose,
     },
-    limiter::{Checker, submit},
+    limiter::{Limiter, submit},
     refusal::{Grounds, Notice, RefusalStyle, accepts_html},
     tap::Source,
     token::TokenSet,
@@ -48,8 +48,8 @@ const BODY_SIZE: &str = "header.x-forwarded-content-length";
 
 /// Handles a proxy's request, which must present one of `tokens` if they are given. Its body is read and dropped
 /// after the decision.
-pub(crate) async fn handle<C: Checker, B: Body<Data = Bytes>>(
-    checker: &C,
+pub(crate) async fn handle<L: Limiter, B: Body<Data = Bytes>>(
+    limiter: &L,
     config: &HttpConfig,
     tokens: Option<&TokenSet>,
     peer: Option<IpAddr>,
@@ -67,7 +67,7 @@ pub(crate) async fn handle<C: Checker, B: Body<Data = Bytes>>(
             };
             match tokens.map(|it| authorize_proxy(it, &head.headers, url.policy)) {
                 Some(Err(problem)) => Err(problem),
-                Some(Ok(())) | None => decide(checker, &url, &proxied, on_close).await,
+                Some(Ok(())) | None => decide(limiter, &url, &proxied, on_close).await,
             }
         }
         Err(fault) => Err(fault.into()),
@@ -86,8 +86,8 @@ pub(crate) async fn handle<C: Checker, B: Body<Data = Bytes>>(
     response
 }
 
-async fn decide<C: Checker>(
-    checker: &C,
+async fn decide<L: Limiter>(
+    limiter: &L,
     url: &AuthUrl<'_>,
     proxied: &ProxiedRequest<'_>,
     on_close: OnClose<'_>,
@@ -96,30 +96,30 @@ async fn decide<C: Checker>(
     let statuses = RefusalForm {
         decided: url
             .deny_status
-            .unwrap_or_else(|| checker.deny_status(url.policy)),
+            .unwrap_or_else(|| limiter.deny_status(url.policy)),
         undecided: url
             .undecided_status
-            .unwrap_or_else(|| checker.undecided_status(url.policy)),
+            .unwrap_or_else(|| limiter.undecided_status(url.policy)),
         notice: None,
         refusal_message: None,
     };
-    let families = checker.headers(url.policy);
+    let families = limiter.headers(url.policy);
     let notice_for = |grounds: Grounds<'_>, decision: Option<&Decision>| {
-        let style = RefusalStyle::of_refusal(checker.refusal_style(url.policy), grounds, decision)?;
+        let style = RefusalStyle::of_refusal(limiter.refusal_style(url.policy), grounds, decision)?;
         Some(style.notice(
             grounds,
             proxied.lines("accept").any(|line| accepts_html(&line)),
         ))
     };
-    let started_at = checker.now();
-    let (decision, now) = match start_check(checker, started_at, url, proxied) {
+    let started_at = limiter.now();
+    let (decision, now) = match start_check(limiter, started_at, url, proxied) {
         Ok(NowOrLater::Now(decision)) => (decision, started_at),
-        Ok(NowOrLater::Later(decision)) => (decision.await, checker.now()),
+        Ok(NowOrLater::Later(decision)) => (decision.await, limiter.now()),
         Err(error) => {
             let Some(name) = error.faulty_attribute() else {
                 let status = url.undecided_status;
                 let status = status.unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
-                return Err(Problem::of_proxied_check(error, checker, status));
+                return Err(Problem::of_proxied_check(error, limiter, status));
             };
             // A 400 would wrongly blame the proxy.
             let mut response = Response::new(ResponseBody::default());
@@ -136,7 +136,7 @@ async fn decide<C: Checker>(
     {
         check.limit.duty(Duty::UseStatuses).record_miss();
     }
-    let mut response = respond_to_proxy(&decision, families, checker, now, statuses);
+    let mut response = respond_to_proxy(&decision, families, limiter, now, statuses);
     if let Some(grounds) = Grounds::of(&decision)
         && let Some(notice) =
             notice_for(grounds, Some(&decision)).or_else(|| default_notice(&decision))
@@ -153,15 +153,15 @@ async fn decide<C: Checker>(
     Ok(response)
 }
 
-fn start_check<C: Checker>(
-    checker: &C,
+fn start_check<L: Limiter>(
+    limiter: &L,
     now: Nanos,
     url: &AuthUrl<'_>,
     proxied: &ProxiedRequest<'_>,
 ) -> Result<NowOrLater<Decision>, CheckError> {
-    let policies = checker.policies();
+    let policies = limiter.policies();
     let policy = policies.policy(url.policy);
-    let wanted = policy.map(|it| wanted_attributes(checker, it));
+    let wanted = policy.map(|it| wanted_attributes(limiter, it));
     let wanted = wanted.unwrap_or_default();
     let subject = Subject::Policy {
         name: url.policy,
@@ -172,16 +172,16 @@ fn start_check<C: Checker>(
     let mut request = CheckRequest::new(subject, Call::Check, Cost::ONE, Mode::Consume);
     request.trace = trace_of(&proxied.head.headers);
     let has_header = |name: &str| proxied.head.headers.contains_key(name);
-    submit(checker, now, &request, || proxied.source(&has_header))
+    submit(limiter, now, &request, || proxied.source(&has_header))
 }
 
 /// The attributes of a policy, and those that only a block uses.
-pub(super) fn wanted_attributes<'p, C: Checker>(
-    checker: &C,
+pub(super) fn wanted_attributes<'p, L: Limiter>(
+    limiter: &L,
     policy: &'p Policy,
 ) -> Cow<'p, [String]> {
     let mut wanted = Cow::Borrowed(policy.attributes());
-    for name in checker.block_attributes().as_deref().unwrap_or_default() {
+    for name in limiter.block_attributes().as_deref().unwrap_or_default() {
         // Every request gets `ip`, so the most common block needs no copy.
         if name != "ip" && !policy.attributes().contains(name) {
             wanted.to_mut().push(name.clone());

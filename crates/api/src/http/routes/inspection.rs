@@ -22,7 +22,7 @@ use crate::{
         response::{problem::Problem, to_json},
         scope::Scope,
     },
-    limiter::Checker,
+    limiter::Limiter,
     operator::{
         ClusterWarning, Operator, WarningKind,
         cluster_traffic::ClusterTrafficBody,
@@ -38,8 +38,8 @@ const DEFAULT_PERIOD_MS: u32 = 300_000;
 const MAX_TAP_QUERY_BYTES: usize = 4096;
 
 /// `GET /v1/cluster/traffic?period=`.
-pub(super) async fn cluster_traffic<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn cluster_traffic<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Response {
@@ -79,8 +79,8 @@ fn restrict(report: &mut TrafficReport, scope: Scope<'_>) {
 }
 
 /// `GET /v1/cluster/warnings`.
-pub(super) async fn cluster_warnings<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn cluster_warnings<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
 ) -> Response {
     let mut found = shared.operator.cluster_warnings().await;
@@ -144,8 +144,8 @@ fn redact(warnings: &mut Vec<ClusterWarning>, scope: Scope<'_>) {
 }
 
 /// `GET /v1/cluster/tenants`.
-pub(super) async fn cluster_tenants<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn cluster_tenants<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
 ) -> Response {
     let reports = shared.operator.cluster_tenants().await;
@@ -154,8 +154,8 @@ pub(super) async fn cluster_tenants<C: Checker, O: Operator>(
 }
 
 /// `GET /v1/cluster/events`.
-pub(super) async fn cluster_events<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn cluster_events<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
 ) -> Response {
     let policies = caller.scope().0.cloned();
@@ -164,8 +164,8 @@ pub(super) async fn cluster_events<C: Checker, O: Operator>(
 }
 
 /// `GET /v1/cluster/tap?session=&policy=&attr.<name>=&user_agent=&path=`.
-pub(super) async fn cluster_tap<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn cluster_tap<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Response {
@@ -217,8 +217,8 @@ fn tap_query(uri: &Uri, scope: Scope<'_>) -> Result<TapQuery, Problem> {
 }
 
 /// `GET /v1/usage?policy=&value=&attr.<name>=`.
-pub(super) async fn usage<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn usage<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Response {
@@ -226,7 +226,7 @@ pub(super) async fn usage<C: Checker, O: Operator>(
     let scope = caller.scope();
     let body = async {
         let query = AttributeQuery::parse(&uri, ["policy", "value"], PARAMETERS)?;
-        let (operator, loaded) = (&*shared.operator, shared.checker.policies());
+        let (operator, loaded) = (&*shared.operator, shared.limiter.policies());
         let mut policies: Vec<_> = loaded
             .iter()
             .filter(|(name, _)| scope.contains(name))
@@ -235,7 +235,7 @@ pub(super) async fn usage<C: Checker, O: Operator>(
         let [policy, value] = &query.named;
         if let Some(wanted) = policy {
             scope.require(wanted)?;
-            Problem::unless_decidable(wanted, &*shared.checker)?;
+            Problem::unless_decidable(wanted, &*shared.limiter)?;
             scope.require_loaded(wanted, &loaded)?;
             policies.retain(|(name, _)| *name == wanted.as_str());
             if policies.is_empty() {
@@ -253,7 +253,7 @@ pub(super) async fn usage<C: Checker, O: Operator>(
             Fault::new("policy", problem, "the name of one policy")
         })?;
         let mut body = UsageBody::new(&usage, &customers, operator);
-        body.lacks_policy_files = shared.checker.lacks_policy_files();
+        body.lacks_policy_files = shared.limiter.lacks_policy_files();
         body.add_refusals(operator).await;
         if !scope.is_all() {
             body.redact_shared_blocks();
@@ -292,18 +292,18 @@ fn customers<'a>(
 }
 
 /// `GET /v1/policies`.
-pub(super) async fn policies<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn policies<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Response {
-    let loaded = shared.checker.policies();
+    let loaded = shared.limiter.policies();
     let visible = loaded
         .iter()
         .filter(|(name, _)| caller.scope().contains(name));
     let proxies = (uri.query() == Some("networks")).then_some(&*shared.config.trusted_proxies);
     let mut body = PoliciesBody::new(visible, proxies);
-    body.lacks_policy_files = shared.checker.lacks_policy_files();
+    body.lacks_policy_files = shared.limiter.lacks_policy_files();
     let body = to_json(&body);
     std::future::ready(json_response(Ok(body))).await
 }

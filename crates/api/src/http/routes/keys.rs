@@ -32,7 +32,7 @@ use crate::{
         },
         scope::Scope,
     },
-    limiter::Checker,
+    limiter::Limiter,
     operator::{
         CounterError, CounterQuery, CounterView, Operator,
         json::CounterBody,
@@ -60,8 +60,8 @@ enum Target {
 }
 
 /// `GET /v1/keys`.
-pub(super) async fn read<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn read<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Response {
@@ -70,7 +70,7 @@ pub(super) async fn read<C: Checker, O: Operator>(
         let is_descriptor = matches!(target, Target::Descriptor(_));
         let (policy, view) = target.read(&shared).await?;
         let mut view =
-            view.map_err(|it| Problem::of_counter(it, &policy, &shared.checker.policies()))?;
+            view.map_err(|it| Problem::of_counter(it, &policy, &shared.limiter.policies()))?;
         let query = pairs(&uri)?;
         let mut ruling = None;
         if !is_descriptor {
@@ -83,8 +83,8 @@ pub(super) async fn read<C: Checker, O: Operator>(
 }
 
 /// `DELETE /v1/keys`, with the same query. Responds once the owner has reset the counter.
-pub(super) async fn reset<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn reset<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Response {
@@ -129,7 +129,7 @@ pub(super) async fn reset<C: Checker, O: Operator>(
                 "saved counters are still being restored and could undo the reset; retry later";
             return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, cause));
         }
-        reset.map_err(|it| Problem::of_counter(it, &policy, &shared.checker.policies()))
+        reset.map_err(|it| Problem::of_counter(it, &policy, &shared.limiter.policies()))
     };
     no_content(reset.await)
 }
@@ -143,9 +143,9 @@ fn usage_text(state: &LimitCheck) -> String {
 
 impl Target {
     /// Returns the name of the policy or domain, and the counter.
-    async fn read<C, O: Operator>(
+    async fn read<L, O: Operator>(
         &self,
-        shared: &Shared<C, O>,
+        shared: &Shared<L, O>,
     ) -> Result<(String, Result<CounterView, CounterError>), Problem> {
         Ok(match self {
             Self::Descriptor(query) => {
@@ -164,12 +164,12 @@ impl Target {
     }
 
     /// Fails if the query names a tenant of a shared bucket, because a reset would affect the other tenants too.
-    fn refuse_tenant<C: Checker, O>(
+    fn refuse_tenant<L: Limiter, O>(
         &self,
-        shared: &Shared<C, O>,
+        shared: &Shared<L, O>,
         query: &[(String, String)],
     ) -> Result<(), Fault> {
-        let policies = shared.checker.policies();
+        let policies = shared.limiter.policies();
         let limit = match self {
             Self::Descriptor(_) => None,
             Self::Configured(query) => policies
@@ -200,13 +200,13 @@ impl Target {
     }
 
     /// The limit's name, and the key with its credentials masked.
-    fn describe<C: Checker, O>(
+    fn describe<L: Limiter, O>(
         &self,
-        shared: &Shared<C, O>,
+        shared: &Shared<L, O>,
         query: &[(String, String)],
         state: Option<&LimitCheck>,
     ) -> Option<(String, String)> {
-        let policies = shared.checker.policies();
+        let policies = shared.limiter.policies();
         let limit = match self {
             Self::Descriptor(query) => {
                 let limit = &state?.limit;
@@ -231,8 +231,8 @@ impl Target {
     }
 }
 
-async fn target<C: Checker, O: Operator>(
-    shared: &Shared<C, O>,
+async fn target<L: Limiter, O: Operator>(
+    shared: &Shared<L, O>,
     scope: Scope<'_>,
     uri: &Uri,
 ) -> Result<Target, Problem> {
@@ -253,7 +253,7 @@ async fn target<C: Checker, O: Operator>(
     let limit = match named {
         [None, None, Some(json)] => {
             scope.require_all("use inline limits")?;
-            inline_limit(&*shared.checker, &json, &attributes)?
+            inline_limit(&*shared.limiter, &json, &attributes)?
         }
         [_, _, Some(_)] => {
             let expected = "either `inline`, or `policy` and `limit`";
@@ -263,9 +263,9 @@ async fn target<C: Checker, O: Operator>(
             let policy = policy.unwrap_or_else(|| DEFAULT_POLICY.to_owned());
             let limit =
                 limit.ok_or_else(|| Fault::new("limit", "missing", "the name of a limit"))?;
-            let policies = shared.checker.policies();
+            let policies = shared.limiter.policies();
             scope.require(&policy)?;
-            Problem::unless_decidable(&policy, &*shared.checker)?;
+            Problem::unless_decidable(&policy, &*shared.limiter)?;
             scope.require_loaded(&policy, &policies)?;
             let known = policies.policy(&policy).and_then(|it| it.limit(&limit));
             let Some(found) = masked.and(known.cloned()) else {
@@ -290,7 +290,7 @@ async fn target<C: Checker, O: Operator>(
 
 /// Compiles the limit of a check that has `json` as its `limit` and the attributes as its `key`.
 fn inline_limit(
-    checker: &impl Checker,
+    limiter: &impl Limiter,
     json: &str,
     attributes: &[(String, String)],
 ) -> Result<Arc<Limit>, Problem> {
@@ -303,7 +303,7 @@ fn inline_limit(
     let check = CheckBody::read(&body).map_err(invalid)??;
     let spec = check.into_inline_spec();
     let spec = spec.ok_or_else(|| Fault::new("inline", "not a limit", INLINE))?;
-    Ok(checker.inline_limit(spec)?)
+    Ok(limiter.inline_limit(spec)?)
 }
 
 fn pairs(uri: &Uri) -> Result<Vec<(String, String)>, Fault> {
@@ -340,8 +340,8 @@ impl<const N: usize> AttributeQuery<N> {
 
 /// Finds the block or `unlimited` override that decides the checks with the query's attributes, and makes the counter's
 /// verdict agree with such a check. The counter's numbers stay.
-fn apply_ruling<C: Checker, O: Operator>(
-    shared: &Shared<C, O>,
+fn apply_ruling<L: Limiter, O: Operator>(
+    shared: &Shared<L, O>,
     state: &mut LimitCheck,
     query: &[(String, String)],
 ) -> Option<Ruling> {
@@ -349,7 +349,7 @@ fn apply_ruling<C: Checker, O: Operator>(
         Some((name.strip_prefix("attr.")?.to_owned(), value.clone()))
     };
     let attributes: Vec<_> = query.iter().filter_map(attribute).collect();
-    let (operator, policies) = (&*shared.operator, shared.checker.policies());
+    let (operator, policies) = (&*shared.operator, shared.limiter.policies());
     let customer = Customer::new(operator, &attributes).ok()?;
     let ruling = customer.ruling(policies.policy(state.limit.policy())?, &state.limit)?;
     let time_until = |unix_ms: u64| Nanos::from_millis(unix_ms.saturating_sub(operator.unix_ms()));

@@ -25,7 +25,7 @@ use crate::{
             respond,
         },
     },
-    limiter::Checker,
+    limiter::Limiter,
     metrics::{self, Counts, Format},
     operator::{Operator, Readiness},
 };
@@ -36,8 +36,8 @@ pub(super) async fn livez() -> Response {
 }
 
 /// `GET /readyz`: whether checks should be sent here.
-pub(super) async fn readyz<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn readyz<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
 ) -> Response {
     let (status, line) = match shared.operator.readiness() {
         Readiness::Ready => (StatusCode::OK, "ready\n".to_owned()),
@@ -47,8 +47,8 @@ pub(super) async fn readyz<C: Checker, O: Operator>(
 }
 
 /// `GET /healthcheck`: the readiness probe of envoyproxy/ratelimit.
-pub(super) async fn healthcheck<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn healthcheck<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
 ) -> Response {
     match shared.operator.readiness() {
         Readiness::Ready => plain_text(StatusCode::OK, "OK".to_owned()),
@@ -57,8 +57,8 @@ pub(super) async fn healthcheck<C: Checker, O: Operator>(
 }
 
 /// `GET /metrics`.
-pub(super) async fn metrics<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn metrics<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     headers: HeaderMap,
 ) -> Response {
     let format = Format::negotiate(&headers);

@@ -36,7 +36,7 @@ use crate::{
         },
         scope::Scope,
     },
-    limiter::Checker,
+    limiter::Limiter,
     operator::{
         Operator,
         overrides::{OverrideBody, OverridesBody},
@@ -52,8 +52,8 @@ const EXAMPLE: &str = "a JSON object such as {\"limit\": \"per-user\", \"attribu
 const ID: &str = "an override's id, which has 16 hexadecimal digits";
 
 /// `POST /v1/overrides`, with one override or a batch.
-pub(super) async fn set<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn set<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response {
@@ -65,7 +65,7 @@ pub(super) async fn set<C: Checker, O: Operator>(
         let json = json.map_err(|error| request::not_json(&bytes, &error, EXAMPLE))?;
         body::reject_repeated(&bytes)?;
         let (specs, is_batch) = body::parse(json)?;
-        let policies = shared.checker.policies();
+        let policies = shared.limiter.policies();
         for spec in &specs {
             require_scope(caller.scope(), spec, &policies)?;
         }
@@ -176,8 +176,8 @@ async fn ban_warning(
 }
 
 /// `GET /v1/overrides?after=&page_size=`.
-pub(super) async fn list<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn list<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Response {
@@ -199,8 +199,8 @@ pub(super) async fn list<C: Checker, O: Operator>(
 }
 
 /// `DELETE /v1/overrides/{id}`.
-pub(super) async fn remove<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn remove<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Response {

@@ -23,69 +23,69 @@ use crate::{
             problem::{Problem, boxed},
         },
     },
-    limiter::Checker,
+    limiter::Limiter,
     operator::Operator,
 };
 
 /// Routes the endpoints that [`Http`](crate::Http) does not dispatch itself.
-pub(in crate::http) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>>) -> Router {
+pub(in crate::http) fn router<L: Limiter, O: Operator>(shared: &Arc<Shared<L, O>>) -> Router {
     Router::new()
-        .route(Endpoint::Explain.path(), post(explain::explain::<C, O>))
+        .route(Endpoint::Explain.path(), post(explain::explain::<L, O>))
         .merge(service_routes())
-        .route(Endpoint::Cluster.path(), get(admin::cluster::<C, O>))
-        .route(Endpoint::Traffic.path(), get(admin::traffic::<C, O>))
+        .route(Endpoint::Cluster.path(), get(admin::cluster::<L, O>))
+        .route(Endpoint::Traffic.path(), get(admin::traffic::<L, O>))
         .route(
             Endpoint::Keys.path(),
-            get(keys::read::<C, O>).delete(keys::reset::<C, O>),
+            get(keys::read::<L, O>).delete(keys::reset::<L, O>),
         )
         .route(
             Endpoint::ClusterTraffic.path(),
-            get(inspection::cluster_traffic::<C, O>),
+            get(inspection::cluster_traffic::<L, O>),
         )
         .route(
             Endpoint::ClusterWarnings.path(),
-            get(inspection::cluster_warnings::<C, O>),
+            get(inspection::cluster_warnings::<L, O>),
         )
         .route(
             Endpoint::ClusterEvents.path(),
-            get(inspection::cluster_events::<C, O>),
+            get(inspection::cluster_events::<L, O>),
         )
         .route(
             Endpoint::ClusterTenants.path(),
-            get(inspection::cluster_tenants::<C, O>),
+            get(inspection::cluster_tenants::<L, O>),
         )
         .route(
             Endpoint::ClusterTap.path(),
-            get(inspection::cluster_tap::<C, O>),
+            get(inspection::cluster_tap::<L, O>),
         )
-        .route(Endpoint::Usage.path(), get(inspection::usage::<C, O>))
-        .route(Endpoint::Policies.path(), get(inspection::policies::<C, O>))
+        .route(Endpoint::Usage.path(), get(inspection::usage::<L, O>))
+        .route(Endpoint::Policies.path(), get(inspection::policies::<L, O>))
         .route(
             "/v1/members/{id}",
-            axum::routing::delete(admin::forget_member::<C, O>),
+            axum::routing::delete(admin::forget_member::<L, O>),
         )
         .route(
             Endpoint::Overrides.path(),
-            get(overrides::list::<C, O>).post(overrides::set::<C, O>),
+            get(overrides::list::<L, O>).post(overrides::set::<L, O>),
         )
         .route(
             "/v1/overrides/remove",
-            post(overrides::removal::remove::<C, O>),
+            post(overrides::removal::remove::<L, O>),
         )
         .route(
             "/v1/overrides/{id}",
-            axum::routing::delete(overrides::remove::<C, O>),
+            axum::routing::delete(overrides::remove::<L, O>),
         )
-        .route(Endpoint::KillSwitch.path(), put(switches::kill::<C, O>))
-        .route(Endpoint::ShadowSwitch.path(), put(switches::shadow::<C, O>))
-        .route(Endpoint::EnvoyJson.path(), post(envoy::json::<C, O>))
+        .route(Endpoint::KillSwitch.path(), put(switches::kill::<L, O>))
+        .route(Endpoint::ShadowSwitch.path(), put(switches::shadow::<L, O>))
+        .route(Endpoint::EnvoyJson.path(), post(envoy::json::<L, O>))
         .route(
             Endpoint::Healthcheck.path(),
-            get(monitoring::healthcheck::<C, O>),
+            get(monitoring::healthcheck::<L, O>),
         )
         .route(Endpoint::Livez.path(), get(monitoring::livez))
-        .route(Endpoint::Readyz.path(), get(monitoring::readyz::<C, O>))
-        .route(Endpoint::Metrics.path(), get(monitoring::metrics::<C, O>))
+        .route(Endpoint::Readyz.path(), get(monitoring::readyz::<L, O>))
+        .route(Endpoint::Metrics.path(), get(monitoring::metrics::<L, O>))
         .route(Endpoint::OpenApi.path(), get(openapi))
         .route(Endpoint::Page.path(), get(monitoring::page))
         .route("/page.js", get(monitoring::script))
@@ -96,13 +96,13 @@ pub(in crate::http) fn router<C: Checker, O: Operator>(shared: &Arc<Shared<C, O>
 }
 
 /// The endpoints of the role `service`.
-fn service_routes<C: Checker, O: Operator>() -> Router<Arc<Shared<C, O>>> {
+fn service_routes<L: Limiter, O: Operator>() -> Router<Arc<Shared<L, O>>> {
     Router::new()
-        .route(Endpoint::Settle.path(), post(adjust::settle::<C, O>))
-        .route(Endpoint::Refund.path(), post(adjust::refund::<C, O>))
-        .route(Endpoint::Report.path(), post(adjust::report::<C, O>))
-        .route(Endpoint::Release.path(), post(adjust::release::<C, O>))
-        .route(Endpoint::Pause.path(), post(adjust::pause::<C, O>))
+        .route(Endpoint::Settle.path(), post(adjust::settle::<L, O>))
+        .route(Endpoint::Refund.path(), post(adjust::refund::<L, O>))
+        .route(Endpoint::Report.path(), post(adjust::report::<L, O>))
+        .route(Endpoint::Release.path(), post(adjust::release::<L, O>))
+        .route(Endpoint::Pause.path(), post(adjust::pause::<L, O>))
 }
 
 pub(in crate::http) fn unknown_path() -> Problem {

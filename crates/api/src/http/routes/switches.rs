@@ -22,13 +22,13 @@ use crate::{
         },
         response::{self, JSON, ResponseBody, problem::Problem},
     },
-    limiter::Checker,
+    limiter::Limiter,
     operator::{Operator, json::SwitchesBody},
 };
 
 /// `PUT /v1/switches/kill`.
-pub(super) async fn kill<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn kill<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response<Body> {
@@ -36,16 +36,16 @@ pub(super) async fn kill<C: Checker, O: Operator>(
 }
 
 /// `PUT /v1/switches/shadow`.
-pub(super) async fn shadow<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(super) async fn shadow<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response<Body> {
     handle(&shared, &caller, Switch::Shadow, request).await
 }
 
-async fn handle<C: Checker, O: Operator>(
-    shared: &Shared<C, O>,
+async fn handle<L: Limiter, O: Operator>(
+    shared: &Shared<L, O>,
     caller: &Caller,
     switch: Switch,
     request: Request<Body>,
@@ -56,8 +56,8 @@ async fn handle<C: Checker, O: Operator>(
 }
 
 /// Sets the switch from the request's body, and responds with the state of both switches.
-async fn apply<C, O: Operator>(
-    shared: &Shared<C, O>,
+async fn apply<L, O: Operator>(
+    shared: &Shared<L, O>,
     caller: &Caller,
     switch: Switch,
     incoming: IncomingBody<Body>,

@@ -19,7 +19,7 @@ impl Tester {
     }
 
     fn applied_actions(&self) -> Vec<Action> {
-        let actions = self.checker.actions.lock().unwrap();
+        let actions = self.limiter.actions.lock().unwrap();
         actions.iter().map(|(_, action)| action.clone()).collect()
     }
 }
@@ -46,7 +46,7 @@ async fn a_reservation_is_answered_like_a_check() {
             .units(),
         3
     );
-    tester.checker.stub("per-key", REFUSED, DecidedBy::Owner);
+    tester.limiter.stub("per-key", REFUSED, DecidedBy::Owner);
     let response = tester.post("/v1/reserve", CHECK).await;
     assert_eq!(response.status, 429);
     assert_eq!(response.header("retry-after"), Some("2"));
@@ -103,7 +103,7 @@ async fn an_adjustment_returns_the_new_state() {
             json!({"id": id, "limits": [entry()]}),
             "{path}{more}"
         );
-        let actions = tester.checker.actions.lock().unwrap();
+        let actions = tester.limiter.actions.lock().unwrap();
         let [(receipt, action)] = actions.as_slice() else {
             panic!("{actions:?}")
         };
@@ -118,7 +118,7 @@ async fn an_adjustment_returns_the_new_state() {
 #[tokio::test]
 async fn an_unconfirmed_adjustment_is_pending() {
     let tester = Tester::new();
-    tester.checker.stub("per-key", ALLOWED, DecidedBy::Fallback);
+    tester.limiter.stub("per-key", ALLOWED, DecidedBy::Fallback);
     let id = tester.id_of("/v1/check", CHECK).await;
     let response = tester
         .post("/v1/refund", format!("{{\"id\":{id:?}}}"))
@@ -142,11 +142,11 @@ async fn a_refund_without_an_id_refunds_the_cost_of_a_check() {
     // In a refund, a cost of 0 refunds nothing and is not a peek.
     let none = CHECK.replace('3', "0");
     assert_eq!(tester.post("/v1/refund", none).await.status, 200);
-    let refunds = tester.checker.refunds.lock().unwrap().clone();
+    let refunds = tester.limiter.refunds.lock().unwrap().clone();
     let wanted = [("per-key", 3), ("login", 1), ("per-key", 0)];
     assert_eq!(refunds, wanted.map(|(name, cost)| (name.to_owned(), cost)));
     assert_eq!(
-        tester.checker.started.load(Ordering::Relaxed),
+        tester.limiter.started.load(Ordering::Relaxed),
         0,
         "no check was made"
     );
@@ -178,7 +178,7 @@ async fn each_adjustment_error_has_its_status() {
     ] {
         let tester = Tester::new();
         let id = tester.id_of("/v1/check", CHECK).await;
-        *tester.checker.action_error.lock().unwrap() = Some(error);
+        *tester.limiter.action_error.lock().unwrap() = Some(error);
         let body = format!("{{\"id\":{id:?},\"cost\":3}}");
         let response = tester.post("/v1/settle", body).await;
         assert_eq!(response.status, status, "{}", response.text);

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::{TestResponse, Tester};
 use crate::{
-    fakes::FakeChecker,
+    fakes::FakeLimiter,
     front_end::Reach,
     http::HttpConfig,
     operator::{CounterQuery, Readiness},
@@ -270,7 +270,7 @@ async fn operator_endpoints_require_the_exact_token() {
         token,
         ..HttpConfig::default()
     };
-    let tester = Tester::with(config, FakeChecker::new());
+    let tester = Tester::with(config, FakeLimiter::new());
     let wanted = format!("Bearer {TOKEN}");
     let host = Some("localhost");
     assert_eq!(

@@ -5,7 +5,7 @@ use http_body_util::Full;
 
 use super::{Tester, sockets::Server};
 use crate::{
-    fakes::FakeChecker,
+    fakes::FakeLimiter,
     front_end::{Origin, Reach},
     http::HttpConfig,
     operator::Switches,
@@ -94,7 +94,7 @@ async fn authorized(
 
 #[tokio::test]
 async fn with_a_token_only_its_bearer_is_authorized() {
-    let tester = Tester::with(with_token(), FakeChecker::new());
+    let tester = Tester::with(with_token(), FakeLimiter::new());
     let bearer = format!("Bearer {TOKEN}");
     let wanted = (header::AUTHORIZATION, bearer.as_str());
     let wrong = (header::AUTHORIZATION, "Bearer a-long-enough-tokem");
@@ -111,7 +111,7 @@ async fn with_a_token_only_its_bearer_is_authorized() {
             "{headers:?}"
         );
     }
-    assert!(tester.checker.refunds.lock().unwrap().is_empty());
+    assert!(tester.limiter.refunds.lock().unwrap().is_empty());
     assert!(tester.operator.resets.lock().unwrap().is_empty());
     let off = Switches::default();
     assert_eq!(*tester.operator.switches.lock().unwrap(), off);
@@ -172,7 +172,7 @@ fn with_service_token(config: HttpConfig) -> Tester {
         service_token: Some(Token::new(SERVICE_TOKEN).unwrap()),
         ..config
     };
-    Tester::with(config, FakeChecker::new())
+    Tester::with(config, FakeLimiter::new())
 }
 
 #[tokio::test]

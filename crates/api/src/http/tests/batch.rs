@@ -116,7 +116,7 @@ async fn a_request_that_could_wait_or_needs_another_role_fails_alone() {
         assert_eq!(responses[0].json()["field"], "path");
         assert_eq!(responses[1].status, 200);
     }
-    assert_eq!(tester.checker.used(), paths.len() as u64);
+    assert_eq!(tester.limiter.used(), paths.len() as u64);
 }
 
 #[tokio::test]
@@ -159,7 +159,7 @@ async fn a_malformed_or_long_batch_decides_nothing() {
         let (status, text) = send(&tester, valid.clone() + rest).await;
         assert!(status == 400 && text.contains(cause), "{text}");
     }
-    assert_eq!(tester.checker.used(), 0);
+    assert_eq!(tester.limiter.used(), 0);
     let (_, text) = send(&tester, format!("{valid}\r\n").repeat(32)).await;
     assert_eq!(split(&text).len(), 32);
 }
@@ -169,10 +169,10 @@ async fn forwarded_checks_wait_for_their_owners_at_the_same_time() {
     let tester = Tester::new();
     let later = member("/v1/check", r#"{"policy":"later","attributes":{"ip":"a"}}"#);
     let owners = async {
-        while tester.checker.started.load(Ordering::Relaxed) < 3 {
+        while tester.limiter.started.load(Ordering::Relaxed) < 3 {
             tokio::task::yield_now().await;
         }
-        tester.checker.gate.add_permits(3);
+        tester.limiter.gate.add_permits(3);
     };
     let both = async { tokio::join!(send(&tester, later.repeat(3)), owners) };
     let ((_, text), ()) = tokio::time::timeout(super::sockets::DEADLINE, both)

@@ -33,7 +33,7 @@ async fn expect(body: &str, status: u16, field: &str, wanted: &str) {
         detail.contains(field) && detail.contains(wanted),
         "{body}: {detail}"
     );
-    assert_eq!(tester.checker.used(), 0, "{body} must count nothing");
+    assert_eq!(tester.limiter.used(), 0, "{body} must count nothing");
 }
 
 #[tokio::test]
@@ -254,7 +254,7 @@ async fn a_page_of_another_site_changes_nothing() {
         let body = "{\"attributes\":{\"ip\":\"192.0.2.1\"},\"cost\":2}";
         let response = tester.send(request.body(Full::from(body)).unwrap()).await;
         assert_eq!(response.status.as_u16(), status, "{}", response.text);
-        let refunds = tester.checker.refunds.lock().unwrap().len();
+        let refunds = tester.limiter.refunds.lock().unwrap().len();
         assert_eq!(refunds, usize::from(status == 200));
     }
 }

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::{Tester, sockets::BODY};
 use crate::{
-    fakes::FakeChecker,
+    fakes::FakeLimiter,
     front_end::{Origin, RequestBudget},
     http::HttpConfig,
     http::withdrawal::OnClose,
@@ -40,7 +40,7 @@ async fn an_exhausted_budget_refuses_only_large_bodies_until_the_slow_ones_time_
         budget: budget.clone(),
         ..HttpConfig::default()
     };
-    let tester = Tester::with(config, FakeChecker::new());
+    let tester = Tester::with(config, FakeLimiter::new());
     let others = async {
         sleep(Duration::from_secs(1)).await;
         assert_eq!(budget.used_bytes(), 64 << 10);

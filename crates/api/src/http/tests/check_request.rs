@@ -5,7 +5,7 @@ use tollgate_limit::{AlgorithmSpec, Amount, DecidedBy, LimitSpec, Nanos, Outcome
 
 use super::{TestResponse, Tester};
 use crate::{
-    fakes::{FakeChecker, REFUSED, spec},
+    fakes::{FakeLimiter, REFUSED, spec},
     http::HttpConfig,
     openapi::conformance::violations,
 };
@@ -17,12 +17,12 @@ fn tester() -> Tester {
         required: true,
         ..one("header.x-user")
     };
-    let checker = FakeChecker::new()
+    let limiter = FakeLimiter::new()
         .and("ip", one("ip"))
         .and("path", one("path"))
         .and("user", one("user"))
         .and("needs", required);
-    Tester::with(HttpConfig::default(), checker)
+    Tester::with(HttpConfig::default(), limiter)
 }
 
 fn described(policy: &str, fields: &Value) -> Value {
@@ -61,10 +61,10 @@ async fn a_check_that_overtakes_a_release_is_admitted() {
     let permits = LimitSpec::new("l", Amount::Fixed(1), AlgorithmSpec::Concurrency { ttl });
     let tester = Tester::with(
         HttpConfig::default(),
-        FakeChecker::new().and("jobs", permits),
+        FakeLimiter::new().and("jobs", permits),
     );
     let body = described("jobs", &json!({"fields": "* permit"}));
-    let stub = |verdict| tester.checker.stub("l", verdict, DecidedBy::Owner);
+    let stub = |verdict| tester.limiter.stub("l", verdict, DecidedBy::Owner);
     let release = async || {
         tokio::time::sleep(Nanos::from_millis(1).into()).await;
         stub(Verdict {

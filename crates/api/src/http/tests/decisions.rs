@@ -6,14 +6,14 @@ use serde_json::json;
 use tollgate_limit::{BanSpec, Counted, DecidedBy, LimitSpec, Nanos, Outcome, Reason, Verdict};
 
 use super::{HttpConfig, Tester};
-use crate::fakes::{ALLOWED, FakeChecker, REFUSED, spec};
+use crate::fakes::{ALLOWED, FakeLimiter, REFUSED, spec};
 
 const CHECK: &str = "{\"policy\":\"api\",\"attributes\":{\"api_key\":\"k1\"},\"cost\":3}";
 
 #[tokio::test]
 async fn an_admitted_check_has_the_documented_body() {
     let tester = Tester::new();
-    tester.checker.stub("per-key", ALLOWED, DecidedBy::Owner);
+    tester.limiter.stub("per-key", ALLOWED, DecidedBy::Owner);
     let response = tester.check(CHECK).await;
     assert_eq!(response.status, 200);
     assert_eq!(response.header("content-type"), Some("application/json"));
@@ -32,7 +32,7 @@ async fn an_admitted_check_has_the_documented_body() {
 #[tokio::test]
 async fn a_refusal_is_both_a_decision_and_a_problem() {
     let tester = Tester::new();
-    tester.checker.stub("per-key", REFUSED, DecidedBy::Cached);
+    tester.limiter.stub("per-key", REFUSED, DecidedBy::Cached);
     let response = tester.check(CHECK).await;
     assert_eq!(response.status, 429);
     assert_eq!(
@@ -117,7 +117,7 @@ async fn every_reason_has_its_problem() {
     ] {
         let outcome = Outcome::Refuse(reason);
         let refused = Verdict { outcome, ..REFUSED };
-        tester.checker.stub("per-key", refused, DecidedBy::Owner);
+        tester.limiter.stub("per-key", refused, DecidedBy::Owner);
         let response = tester.check(CHECK).await;
         assert_eq!(response.status, 429, "{name}");
         assert_eq!(response.header("retry-after"), Some("2"), "{name}");
@@ -148,11 +148,11 @@ async fn a_ban_has_its_problem() {
     };
     let tester = Tester::with(
         HttpConfig::default(),
-        FakeChecker::new().and("banning", banning),
+        FakeLimiter::new().and("banning", banning),
     );
     let outcome = Outcome::Refuse(Reason::Banned);
     tester
-        .checker
+        .limiter
         .stub("attempts", Verdict { outcome, ..REFUSED }, DecidedBy::Owner);
     let response = tester
         .check(r#"{"policy":"banning","attributes":{"user":"u"}}"#)
@@ -180,8 +180,8 @@ async fn a_delay_is_rounded_up_to_milliseconds() {
     let tester = Tester::new();
     let delay = Nanos::new(1_000_001);
     let delayed = Verdict { delay, ..ALLOWED };
-    tester.checker.stub("burst", delayed, DecidedBy::Owner);
-    tester.checker.stub("daily", ALLOWED, DecidedBy::Owner);
+    tester.limiter.stub("burst", delayed, DecidedBy::Owner);
+    tester.limiter.stub("daily", ALLOWED, DecidedBy::Owner);
     let response = tester
         .check("{\"policy\":\"both\",\"attributes\":{\"ip\":\"a\"}}")
         .await;
@@ -202,7 +202,7 @@ async fn an_undecided_check_gets_503_and_a_one_second_retry() {
             ..REFUSED
         };
         tester
-            .checker
+            .limiter
             .stub("per-key", undecided, DecidedBy::Fallback);
         let response = tester.check(CHECK).await;
         assert_eq!(response.status, 503);
@@ -241,8 +241,8 @@ async fn the_most_restrictive_limit_makes_the_headline() {
         remaining: 4,
         ..REFUSED
     };
-    tester.checker.stub("burst", REFUSED, DecidedBy::Owner);
-    tester.checker.stub("daily", long, DecidedBy::Owner);
+    tester.limiter.stub("burst", REFUSED, DecidedBy::Owner);
+    tester.limiter.stub("daily", long, DecidedBy::Owner);
     let response = tester
         .check("{\"policy\":\"both\",\"attributes\":{\"ip\":\"a\"}}")
         .await;
@@ -309,7 +309,7 @@ async fn a_forwarded_check_waits_for_the_peer() {
     let mut sent = pin!(tester.check(body));
     let once = poll_fn(|context| Poll::Ready(sent.as_mut().poll(context).is_pending())).await;
     assert!(once, "the peer has not responded");
-    tester.checker.gate.add_permits(1);
+    tester.limiter.gate.add_permits(1);
     let response = sent.await;
     assert_eq!(response.json()["limits"][0]["name"], "far");
 }
@@ -317,7 +317,7 @@ async fn a_forwarded_check_waits_for_the_peer() {
 #[tokio::test]
 async fn a_batch_keeps_its_order_and_isolates_invalid_checks() {
     let tester = Tester::new();
-    tester.checker.gate.add_permits(9);
+    tester.limiter.gate.add_permits(9);
     let key = |policy: &str| {
         format!("{{\"policy\":\"{policy}\",\"attributes\":{{\"ip\":\"a\",\"api_key\":\"a\"}}}}")
     };
@@ -335,7 +335,7 @@ async fn a_batch_keeps_its_order_and_isolates_invalid_checks() {
     assert_eq!(response.status, 200);
     assert_eq!(response.header("content-type"), Some("application/json"));
     assert_eq!(
-        tester.checker.clock_readings.load(Ordering::Relaxed),
+        tester.limiter.clock_readings.load(Ordering::Relaxed),
         1,
         "one clock reading per batch"
     );
@@ -373,7 +373,7 @@ async fn a_batch_keeps_its_order_and_isolates_invalid_checks() {
 #[tokio::test]
 async fn a_refusal_in_a_batch_has_the_full_body() {
     let tester = Tester::new();
-    tester.checker.stub("per-key", REFUSED, DecidedBy::Owner);
+    tester.limiter.stub("per-key", REFUSED, DecidedBy::Owner);
     let response = tester
         .post("/v1/checks", format!("{{\"checks\":[{CHECK}]}}"))
         .await;
@@ -388,15 +388,15 @@ async fn a_refusal_in_a_batch_has_the_full_body() {
 #[tokio::test]
 async fn a_long_batch_yields_to_other_tasks() {
     let tester = Tester::new();
-    let checker = &tester.checker;
-    checker.work.store(200_000, Ordering::Relaxed);
+    let limiter = &tester.limiter;
+    limiter.work.store(200_000, Ordering::Relaxed);
     let list = format!("{{\"checks\":[{}]}}", vec!["{}"; 1000].join(","));
     let mut most = 0;
     let others = async {
         let mut before = 0;
         while before < 1000 {
             tokio::task::yield_now().await;
-            let started = checker.started.load(Ordering::Relaxed);
+            let started = limiter.started.load(Ordering::Relaxed);
             most = most.max(started - before);
             before = started;
         }
@@ -409,16 +409,16 @@ async fn a_long_batch_yields_to_other_tasks() {
 #[tokio::test]
 async fn a_long_batch_does_not_queue_all_its_checks_at_the_owners() {
     let tester = Tester::new();
-    let checker = &tester.checker;
-    checker.work.store(200_000, Ordering::Relaxed);
+    let limiter = &tester.limiter;
+    limiter.work.store(200_000, Ordering::Relaxed);
     let check = json!({"policy": "later", "attributes": {"ip": "a"}});
     let list = json!({"checks": vec![check; 1000]}).to_string();
     let owners = async {
         for _ in 0..1000 {
             tokio::task::yield_now().await;
         }
-        checker.gate.add_permits(1000);
-        checker.started.load(Ordering::Relaxed)
+        limiter.gate.add_permits(1000);
+        limiter.started.load(Ordering::Relaxed)
     };
     let (response, queued) = tokio::join!(tester.post("/v1/checks", list), owners);
     assert!((1..=50).contains(&queued), "{queued} checks were queued");

@@ -9,7 +9,7 @@ use tollgate_limit::{ConditionSpec, DecidedBy, LimitSpec, Nanos, Outcome, Reason
 
 use super::{TestResponse, Tester};
 use crate::{
-    fakes::{ALLOWED, FakeChecker, REFUSED, spec},
+    fakes::{ALLOWED, FakeLimiter, REFUSED, spec},
     front_end::{Origin, Reach},
     http::HttpConfig,
 };
@@ -30,7 +30,7 @@ fn matching(name: &str, attribute: &str, pattern: &str, key: &[&str]) -> LimitSp
 
 /// Policies whose limits admit one request for each value.
 fn tester() -> Tester {
-    let checker = FakeChecker::new()
+    let limiter = FakeLimiter::new()
         .and("ip", one("l", &["ip"]))
         .and("path", one("l", &["path"]))
         .and("method", one("l", &["method"]))
@@ -54,7 +54,7 @@ fn tester() -> Tester {
         ],
         ..HttpConfig::default()
     };
-    Tester::with(config, checker)
+    Tester::with(config, limiter)
 }
 
 fn get(path: &str) -> Builder {
@@ -294,12 +294,12 @@ async fn a_client_cannot_push_a_header_out_by_sending_others() {
 /// The bound applies to the headers that the policy names, and the first of them always count.
 #[tokio::test]
 async fn every_header_that_the_policy_names_is_read() {
-    let mut checker = FakeChecker::new();
+    let mut limiter = FakeLimiter::new();
     for number in 0..62 {
         let key = format!("header.h{number}");
-        checker = checker.and("many", one(&format!("l{number}"), &[&key]));
+        limiter = limiter.and("many", one(&format!("l{number}"), &[&key]));
     }
-    let tester = Tester::with(HttpConfig::default(), checker);
+    let tester = Tester::with(HttpConfig::default(), limiter);
     let mut request = get("many");
     for number in (0..100).rev() {
         request = request.header(format!("h{number}"), "v");
@@ -315,7 +315,7 @@ async fn every_header_that_the_policy_names_is_read() {
 #[tokio::test]
 async fn an_admitted_request_gets_headers_and_no_body() {
     let tester = tester();
-    tester.checker.stub("l", ALLOWED, DecidedBy::Fallback);
+    tester.limiter.stub("l", ALLOWED, DecidedBy::Fallback);
     let response = send(&tester, OUTSIDE, get("ip")).await;
     assert_eq!(
         (response.status.as_u16(), response.text.as_str()),
@@ -331,7 +331,7 @@ async fn an_admitted_request_gets_headers_and_no_body() {
 #[tokio::test]
 async fn a_refusal_has_the_configured_status() {
     let tester = tester();
-    tester.checker.stub("l", REFUSED, DecidedBy::Owner);
+    tester.limiter.stub("l", REFUSED, DecidedBy::Owner);
     for (path, status) in [
         ("ip", 429),
         ("teapot", 418),
@@ -361,7 +361,7 @@ async fn a_refusal_has_the_configured_status() {
         retry_after: Some(Nanos::from_millis(1000)),
         ..REFUSED
     };
-    tester.checker.stub("l", undecided, DecidedBy::Fallback);
+    tester.limiter.stub("l", undecided, DecidedBy::Fallback);
     let response = send(&tester, OUTSIDE, get("ip?deny_status=403")).await;
     assert_eq!(response.status, 503);
     assert_eq!(response.json()["error"], "temporarily_undecided");
@@ -415,7 +415,7 @@ async fn an_invalid_url_gets_a_problem_response() {
         assert_eq!(response.status, status, "{path}");
         assert_eq!(response.json()["field"], field, "{path}");
     }
-    assert_eq!(tester.checker.used(), 0);
+    assert_eq!(tester.limiter.used(), 0);
     for path in ["/v1/forward-auth", "/v1/forward-authx/ip"] {
         assert_eq!(tester.get(path).await.status, 404);
     }
@@ -431,7 +431,7 @@ async fn a_policy_of_only_permits_points_to_acquire() {
     };
     let tester = Tester::with(
         HttpConfig::default(),
-        FakeChecker::new().and("permits", permits),
+        FakeLimiter::new().and("permits", permits),
     );
     let response = send(&tester, OUTSIDE, get("permits")).await;
     assert_eq!(response.status, 400);
@@ -463,7 +463,7 @@ async fn any_method_is_accepted_and_its_body_ignored() {
 #[tokio::test]
 async fn a_decision_that_takes_a_while_is_awaited() {
     let tester = Tester::new();
-    tester.checker.gate.add_permits(1);
+    tester.limiter.gate.add_permits(1);
     let response = send(&tester, OUTSIDE, get("later")).await;
     assert_eq!(response.status, 200);
     assert_eq!(response.header("x-ratelimit-limit"), Some("100"));

@@ -4,7 +4,7 @@ use tollgate_limit::{DecidedBy, LimitSpec, Nanos, Verdict};
 
 use super::Tester;
 use crate::{
-    fakes::{ALLOWED, FakeChecker, REFUSED, spec},
+    fakes::{ALLOWED, FakeLimiter, REFUSED, spec},
     header_families::{Draft, Family, HeaderFamilies},
     http::HttpConfig,
 };
@@ -14,7 +14,7 @@ const BOTH: &str = "{\"policy\":\"both\",\"attributes\":{\"ip\":\"a\"}}";
 
 fn with_verdict(verdict: Verdict) -> Tester {
     let tester = Tester::new();
-    tester.checker.stub("per-key", verdict, DecidedBy::Owner);
+    tester.limiter.stub("per-key", verdict, DecidedBy::Owner);
     tester
 }
 
@@ -71,7 +71,7 @@ async fn waits_are_rounded_up_and_at_least_a_second() {
 #[tokio::test]
 async fn each_limit_is_a_member() {
     let tester = Tester::new();
-    tester.checker.stub(
+    tester.limiter.stub(
         "burst",
         Verdict {
             remaining: 9,
@@ -85,7 +85,7 @@ async fn each_limit_is_a_member() {
         more_after: Nanos::ZERO,
         ..ALLOWED
     };
-    tester.checker.stub("daily", full, DecidedBy::Fallback);
+    tester.limiter.stub("daily", full, DecidedBy::Fallback);
     let response = tester.check(BOTH).await;
     // A window below one second is omitted, and so is the reset time of a full quota.
     let policy = "\"burst\";q=10, \"daily\";q=100;w=86400";
@@ -167,9 +167,9 @@ const HEADERS: [(Family, &[&str]); 4] = [
 #[tokio::test]
 async fn families_are_selectable_and_retry_after_is_always_sent() {
     for families in HeaderFamilies::all() {
-        let checker = FakeChecker::with_families(families);
-        let tester = Tester::with(HttpConfig::default(), checker);
-        tester.checker.stub("per-key", REFUSED, DecidedBy::Owner);
+        let limiter = FakeLimiter::with_families(families);
+        let tester = Tester::with(HttpConfig::default(), limiter);
+        tester.limiter.stub("per-key", REFUSED, DecidedBy::Owner);
         let response = tester.check(API).await;
         let mut wanted = vec!["content-type", "retry-after"];
         for (family, names) in HEADERS {
@@ -191,7 +191,7 @@ fn with(family: Family) -> Tester {
     let families = HeaderFamilies::NONE.with(family).unwrap();
     Tester::with(
         HttpConfig::default(),
-        FakeChecker::with_families(families).and("api", shadow()),
+        FakeLimiter::with_families(families).and("api", shadow()),
     )
 }
 
@@ -205,14 +205,14 @@ fn shadow() -> LimitSpec {
 #[tokio::test]
 async fn draft_6_has_a_header_for_each_number() {
     let tester = with(Family::Draft6);
-    tester.checker.stub("per-key", ALLOWED, DecidedBy::Owner);
+    tester.limiter.stub("per-key", ALLOWED, DecidedBy::Owner);
     let response = tester.check(API).await;
     assert_eq!(response.header("ratelimit-policy"), Some("100;w=60"));
     assert_eq!(response.header("ratelimit-limit"), Some("100"));
     assert_eq!(response.header("ratelimit-remaining"), Some("99"));
     assert_eq!(response.header("ratelimit-reset"), Some("60"));
     // For a refusal, the reset is no later than `Retry-After`.
-    tester.checker.stub("per-key", REFUSED, DecidedBy::Owner);
+    tester.limiter.stub("per-key", REFUSED, DecidedBy::Owner);
     let response = tester.check(API).await;
     assert_eq!(response.header("ratelimit-reset"), Some("2"));
     assert_eq!(response.header("retry-after"), Some("2"));
@@ -225,12 +225,12 @@ async fn draft_6_has_a_header_for_each_number() {
 #[tokio::test]
 async fn draft_7_has_the_numbers_in_one_header() {
     let tester = with(Family::Draft7);
-    tester.checker.stub("per-key", ALLOWED, DecidedBy::Owner);
+    tester.limiter.stub("per-key", ALLOWED, DecidedBy::Owner);
     let response = tester.check(API).await;
     assert_eq!(response.header("ratelimit-policy"), Some("100;w=60"));
     let numbers = Some("limit=100, remaining=99, reset=60");
     assert_eq!(response.header("ratelimit"), numbers);
-    tester.checker.stub("per-key", REFUSED, DecidedBy::Owner);
+    tester.limiter.stub("per-key", REFUSED, DecidedBy::Owner);
     let response = tester.check(API).await;
     let numbers = Some("limit=100, remaining=0, reset=2");
     assert_eq!(response.header("ratelimit"), numbers);
@@ -254,19 +254,19 @@ async fn a_limit_in_shadow_is_in_no_header() {
         }
     }
     // If no other limit applies, there are no rate limit headers.
-    let checker = FakeChecker::new().and("shadowed", shadow());
-    let tester = Tester::with(HttpConfig::default(), checker);
+    let limiter = FakeLimiter::new().and("shadowed", shadow());
+    let tester = Tester::with(HttpConfig::default(), limiter);
     let response = tester.check("{\"policy\":\"shadowed\",\"attributes\":{\"api_key\":1}}");
     assert_eq!(response.await.headers.len(), 1);
 }
 
 /// A policy `p` with one header family and these limits: name, quota, window in milliseconds.
 fn policy_with(family: &str, limits: &[(&str, u64, u64)]) -> Tester {
-    let mut checker = FakeChecker::with_families(HeaderFamilies::NONE.with_name(family).unwrap());
+    let mut limiter = FakeLimiter::with_families(HeaderFamilies::NONE.with_name(family).unwrap());
     for &(name, quota, window) in limits {
-        checker = checker.and("p", spec(name, quota, window, &["ip"]));
+        limiter = limiter.and("p", spec(name, quota, window, &["ip"]));
     }
-    Tester::with(HttpConfig::default(), checker)
+    Tester::with(HttpConfig::default(), limiter)
 }
 
 const CHECK_P: &str = r#"{"policy": "p", "attributes": {"ip": "192.0.2.1"}}"#;
@@ -281,7 +281,7 @@ async fn drafts_6_and_7_list_only_distinct_quotas_with_windows() {
     for family in ["draft-6", "draft-7"] {
         for (headline, expected) in [("half", "10;w=1"), ("minute", "10;w=60")] {
             let tester = policy_with(family, &limits);
-            tester.checker.stub(headline, REFUSED, DecidedBy::Owner);
+            tester.limiter.stub(headline, REFUSED, DecidedBy::Owner);
             let response = tester.check(CHECK_P).await;
             assert_eq!(response.header("ratelimit-policy"), Some(expected));
         }
@@ -302,8 +302,8 @@ async fn draft_12_has_available_quota_and_effective_window() {
         ("BURST", 5, 500),
     ];
     let tester = policy_with("draft-12", &limits);
-    tester.checker.stub("day", ALLOWED, DecidedBy::Owner);
-    tester.checker.stub("BURST", REFUSED, DecidedBy::Owner);
+    tester.limiter.stub("day", ALLOWED, DecidedBy::Owner);
+    tester.limiter.stub("BURST", REFUSED, DecidedBy::Owner);
     let response = tester.check(CHECK_P).await;
     assert_eq!(
         response.header("ratelimit-policy"),

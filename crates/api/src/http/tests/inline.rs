@@ -254,7 +254,7 @@ async fn an_unsupported_field_names_the_algorithm_that_accepts_it() {
         );
         let expected = problem["expected"].as_str().unwrap();
         assert!(expected.contains(wanted), "{more}: {expected}");
-        assert_eq!(tester.checker.used(), 0, "{more}");
+        assert_eq!(tester.limiter.used(), 0, "{more}");
     }
     let log = "{\"name\":\"l\",\"limit\":10001,\"algorithm\":\"sliding-log\",\"window\":\"1m\"}";
     let many = format!("{{\"limit\":{log},\"key\":{{\"a\":1}}}}");

@@ -53,7 +53,7 @@ async fn a_value_of_the_wrong_type_is_a_bad_request() {
             }
         }
     }
-    assert_eq!(tester.checker.used(), 0);
+    assert_eq!(tester.limiter.used(), 0);
 }
 
 /// JSON pointers to the fields of the object at `pointer`, if there is one.

@@ -157,7 +157,7 @@ async fn metrics_are_openmetrics_text() {
     let tester = Tester::new();
     tester.check("{}").await;
     tester.check("{\"cost\":-1}").await;
-    tester.checker.stub("per-key", REFUSED, DecidedBy::Owner);
+    tester.limiter.stub("per-key", REFUSED, DecidedBy::Owner);
     tester
         .check("{\"policy\":\"api\",\"attributes\":{\"api_key\":\"k\"}}")
         .await;

@@ -34,10 +34,10 @@ async fn post(tester: &Tester, path: &str, policy: &str, prefer: &str) -> (Parts
 #[tokio::test]
 async fn a_minimal_response_has_the_same_status_and_headers() {
     let tester = Tester::new();
-    tester.checker.gate.add_permits(100);
+    tester.limiter.gate.add_permits(100);
     for (policy, limit) in [("default", "per-ip"), ("later", "far")] {
         for (verdict, by) in [(ALLOWED, DecidedBy::Owner), (REFUSED, DecidedBy::Fallback)] {
-            tester.checker.stub(limit, verdict, by);
+            tester.limiter.stub(limit, verdict, by);
             let (mut full, _) = post(&tester, "/v1/check", policy, "").await;
             let (minimal, body) = post(&tester, "/v1/check", policy, "return=minimal").await;
             full.headers.remove(header::CONTENT_TYPE).unwrap();
@@ -71,7 +71,7 @@ async fn errors_delays_and_needed_receipts_keep_their_body() {
         delay: Nanos::from_millis(7),
         ..ALLOWED
     };
-    tester.checker.stub("per-ip", delayed, DecidedBy::Owner);
+    tester.limiter.stub("per-ip", delayed, DecidedBy::Owner);
     for (path, policy, expected) in [
         ("/v1/check", "missing", "\"status\":404"),
         ("/v1/check", "default", "\"delay_ms\":7"),

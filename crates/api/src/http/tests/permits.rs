@@ -34,7 +34,7 @@ async fn an_acquire_without_permits_has_no_permit_id() {
         assert_eq!(response.status, 200);
         assert!(response.json().get("permit_id").is_none(), "{body}");
     }
-    tester.checker.stub("starts", REFUSED, DecidedBy::Owner);
+    tester.limiter.stub("starts", REFUSED, DecidedBy::Owner);
     let response = tester.post("/v1/acquire", JOBS).await;
     assert_eq!(response.status, 429);
     assert!(response.json().get("permit_id").is_none());
@@ -95,7 +95,7 @@ async fn a_release_returns_permits_and_is_idempotent() {
             json!({"permit_id": permit, "limits": [entry]})
         );
     }
-    let actions = tester.checker.actions.lock().unwrap();
+    let actions = tester.limiter.actions.lock().unwrap();
     assert!(actions.iter().all(|(_, action)| *action == Action::Release));
     assert_eq!(actions.len(), 2);
 }

@@ -32,7 +32,7 @@ async fn an_id_holds_what_each_limit_charged() {
 async fn an_id_records_the_cost_source_and_where_it_was_charged() {
     let tester = Tester::new();
     tester
-        .checker
+        .limiter
         .stub("requests", ALLOWED, DecidedBy::Fallback);
     let body = "{\"policy\":\"llm\",\"attributes\":{\"ip\":\"a\",\"tokens\":350}}";
     let receipt = tester.open(&tester.check(body).await.json()["id"]);
@@ -45,7 +45,7 @@ async fn an_id_records_the_cost_source_and_where_it_was_charged() {
 #[tokio::test]
 async fn a_check_that_charged_nothing_has_an_id() {
     let tester = Tester::new();
-    tester.checker.stub("per-key", REFUSED, DecidedBy::Owner);
+    tester.limiter.stub("per-key", REFUSED, DecidedBy::Owner);
     for body in [
         "{\"policy\":\"api\",\"attributes\":{\"api_key\":\"k\"}}",
         "{\"policy\":\"api\"}",
@@ -59,7 +59,7 @@ async fn a_check_that_charged_nothing_has_an_id() {
 #[tokio::test]
 async fn every_check_of_a_batch_has_its_own_id() {
     let tester = Tester::new();
-    tester.checker.gate.add_permits(1);
+    tester.limiter.gate.add_permits(1);
     let far = "{\"policy\":\"later\",\"attributes\":{\"ip\":\"a\"},\"cost\":2}";
     let near = "{\"attributes\":{\"ip\":\"a\"},\"cost\":5}";
     let body = format!("{{\"checks\":[{far},{near}]}}");

@@ -13,7 +13,7 @@ async fn a_shadow_refusal_is_reported_but_not_enforced() {
     let tester = Tester::new();
     let delay = Nanos::from_millis(9);
     let refused = Verdict { delay, ..REFUSED };
-    tester.checker.stub("trial", refused, DecidedBy::Owner);
+    tester.limiter.stub("trial", refused, DecidedBy::Owner);
     let response = tester.check(MIXED).await;
     assert_eq!(response.status, 200);
     let json = response.json();
@@ -39,8 +39,8 @@ async fn a_shadow_refusal_is_reported_but_not_enforced() {
 #[tokio::test]
 async fn a_refusal_names_only_enforced_limits() {
     let tester = Tester::new();
-    tester.checker.stub("trial", REFUSED, DecidedBy::Owner);
-    tester.checker.stub("per-ip", REFUSED, DecidedBy::Owner);
+    tester.limiter.stub("trial", REFUSED, DecidedBy::Owner);
+    tester.limiter.stub("per-ip", REFUSED, DecidedBy::Owner);
     let response = tester.check(MIXED).await;
     assert_eq!(response.status, 429);
     let json = response.json();
@@ -57,7 +57,7 @@ async fn a_check_of_shadow_limits_alone_has_no_numbers_and_no_rate_headers() {
     let tester = Tester::new();
     for outcome in [Outcome::Allow, Outcome::Refuse(Reason::Undecided)] {
         let verdict = Verdict { outcome, ..REFUSED };
-        tester.checker.stub("trial", verdict, DecidedBy::Owner);
+        tester.limiter.stub("trial", verdict, DecidedBy::Owner);
         let response = tester
             .check("{\"policy\":\"trial\",\"attributes\":{\"ip\":\"a\"}}")
             .await;

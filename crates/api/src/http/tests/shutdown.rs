@@ -36,7 +36,7 @@ async fn shutdown_completes_requests_in_flight() {
         .await
         .unwrap();
     let started = async {
-        while server.tester.checker.started.load(Ordering::Relaxed) < 2 {
+        while server.tester.limiter.started.load(Ordering::Relaxed) < 2 {
             tokio::task::yield_now().await;
         }
     };
@@ -44,7 +44,7 @@ async fn shutdown_completes_requests_in_flight() {
     drop(server.stop.take());
     assert_eq!(to_end(&mut idle).await, "");
     assert!(!server.served.is_finished(), "a check is in flight");
-    server.tester.checker.gate.add_permits(1);
+    server.tester.limiter.gate.add_permits(1);
     assert!(to_end(&mut busy).await.contains("\"far\""));
     timeout(DEADLINE, server.served).await.unwrap().unwrap();
     TcpStream::connect(server.address).await.unwrap_err();
@@ -179,8 +179,8 @@ async fn shutdown_releases_delayed_responses() {
     .await;
     let delay = Nanos::from_millis(600_000);
     let held = Verdict { delay, ..ALLOWED };
-    let checker = &server.tester.checker;
-    checker.stub("per-key", held, DecidedBy::Owner);
+    let limiter = &server.tester.limiter;
+    limiter.stub("per-key", held, DecidedBy::Owner);
     let mut stream = server.connect().await;
     let request = post("").replace("/v1/check", "/v1/check?wait=true");
     stream.write_all(request.as_bytes()).await.unwrap();

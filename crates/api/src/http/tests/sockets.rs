@@ -13,7 +13,7 @@ use tokio::{
 
 use super::Tester;
 use crate::{
-    fakes::FakeChecker,
+    fakes::FakeLimiter,
     front_end::Unauthenticated,
     front_end::{Tcp, serve},
     http::{HttpConfig, response::MAX_CHUNK},
@@ -32,7 +32,7 @@ pub(super) struct Server {
 
 impl Server {
     pub(super) async fn start(config: HttpConfig) -> Self {
-        let tester = Tester::with(config, FakeChecker::new());
+        let tester = Tester::with(config, FakeLimiter::new());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel::<()>();
@@ -260,7 +260,7 @@ async fn a_request_in_flight_is_not_idle() {
     // Longer than the idle timeout.
     let waited = timeout(Duration::from_millis(800), stream.readable()).await;
     assert!(waited.is_err(), "no response and no close");
-    server.tester.checker.gate.add_permits(1);
+    server.tester.limiter.gate.add_permits(1);
     assert!(responses(&mut stream, 1).await.contains("\"far\""));
 }
 
@@ -279,7 +279,7 @@ async fn a_half_closed_connection_gets_its_response() {
     // Long enough for the server to see the end of the input.
     let waited = timeout(Duration::from_millis(100), stream.readable()).await;
     assert!(waited.is_err(), "no response and no close");
-    server.tester.checker.gate.add_permits(1);
+    server.tester.limiter.gate.add_permits(1);
     let response = to_end(&mut stream).await;
     assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
 }

@@ -69,7 +69,7 @@ async fn a_request_that_crosses_the_goaway_gets_its_response() {
     client.send(&frame(DATA, END_STREAM, 3, body)).await;
     client.send(&frame(PING, ACK, 0, &ping)).await;
     sleep(200 * SECOND).await;
-    client.tester.checker.gate.add_permits(1);
+    client.tester.limiter.gate.add_permits(1);
     let response = String::from_utf8(client.read(DATA).await).unwrap();
     assert!(response.contains("\"allowed\""), "{response}");
     let start = now();

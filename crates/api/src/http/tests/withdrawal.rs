@@ -82,27 +82,27 @@ async fn a_check_whose_caller_has_gone_is_not_decided() {
         let response = close(send(&server, &request(path, WITHDRAW, body))).await;
         assert!(response.starts_with("HTTP/1.1 499"), "{path}: {response}");
     }
-    assert_eq!(server.tester.checker.started.load(Ordering::Relaxed), 0);
+    assert_eq!(server.tester.limiter.started.load(Ordering::Relaxed), 0);
 }
 
 #[tokio::test]
 async fn an_admission_is_rolled_back_if_its_caller_goes_before_the_response() {
     for (path, body) in CHECKS {
         let server = Server::start(HttpConfig::default()).await;
-        let checker = &server.tester.checker;
+        let limiter = &server.tester.limiter;
         let stream = send(&server, &request(path, WITHDRAW, body));
-        until(&checker.started, 1).await;
+        until(&limiter.started, 1).await;
         // The handler resumes before the runtime has seen the close.
-        checker.gate.add_permits(1);
+        limiter.gate.add_permits(1);
         assert_eq!(close(stream).await, "", "{path}");
-        until(&checker.withdrawn, 1).await;
+        until(&limiter.withdrawn, 1).await;
     }
 }
 
 #[tokio::test]
 async fn a_batch_of_requests_is_withdrawn_as_a_whole() {
     let server = Server::start(HttpConfig::default()).await;
-    let checker = &server.tester.checker;
+    let limiter = &server.tester.limiter;
     let body = member("/v1/check", CHECK) + &member("/v1/check-request", DESCRIBED);
     let headers = format!("{WITHDRAW}Content-Type: application/http\r\n");
     let batch = request("/v1/checks", &headers, &body);
@@ -111,19 +111,19 @@ async fn a_batch_of_requests_is_withdrawn_as_a_whole() {
             .await
             .starts_with("HTTP/1.1 499")
     );
-    assert_eq!(checker.started.load(Ordering::Relaxed), 0);
+    assert_eq!(limiter.started.load(Ordering::Relaxed), 0);
 
     let stream = send(&server, &batch);
-    until(&checker.started, 2).await;
-    checker.gate.add_permits(2);
+    until(&limiter.started, 2).await;
+    limiter.gate.add_permits(2);
     assert_eq!(close(stream).await, "");
-    until(&checker.withdrawn, 2).await;
+    until(&limiter.withdrawn, 2).await;
 }
 
 #[tokio::test]
 async fn a_caller_without_the_header_is_served_after_its_close() {
     let server = Server::start(HttpConfig::default()).await;
-    server.tester.checker.gate.add_permits(2 * CHECKS.len());
+    server.tester.limiter.gate.add_permits(2 * CHECKS.len());
     for (path, body) in CHECKS {
         for headers in ["", "Tollgate-Withdraw: never\r\n"] {
             let response = close(send(&server, &request(path, headers, body))).await;
@@ -131,15 +131,15 @@ async fn a_caller_without_the_header_is_served_after_its_close() {
             assert!(!response.contains("withdraw"), "{path}: {response}");
         }
     }
-    assert_eq!(server.tester.checker.withdrawn.load(Ordering::Relaxed), 0);
+    assert_eq!(server.tester.limiter.withdrawn.load(Ordering::Relaxed), 0);
 }
 
 #[tokio::test]
 async fn a_check_that_waited_through_too_long_a_stall_must_be_sent_again() {
     let server = Server::start(HttpConfig::default()).await;
-    let checker = &server.tester.checker;
-    checker.stall_ms.store(401, Ordering::Relaxed);
-    checker.gate.add_permits(CHECKS.len());
+    let limiter = &server.tester.limiter;
+    limiter.stall_ms.store(401, Ordering::Relaxed);
+    limiter.gate.add_permits(CHECKS.len());
     let allowing = |millis| format!("{WITHDRAW}Tollgate-Max-Stall-Ms: {millis}\r\n");
     let mut stream = server.connect().await;
     let mut status = async |request: String| {
@@ -155,7 +155,7 @@ async fn a_check_that_waited_through_too_long_a_stall_must_be_sent_again() {
     for (path, body) in checks {
         assert_eq!(status(request(path, &allowing("400"), body)).await, "408");
     }
-    assert_eq!(checker.started.load(Ordering::Relaxed), 0);
+    assert_eq!(limiter.started.load(Ordering::Relaxed), 0);
     let proxied = allowing("400").replace("on-close", "if-direct");
     for headers in [
         WITHDRAW.to_owned(),
@@ -187,7 +187,7 @@ async fn an_admission_stands_once_its_response_is_sent() {
     drop(stream);
     drop(server.stop.take());
     server.served.await.unwrap();
-    assert_eq!(server.tester.checker.withdrawn.load(Ordering::Relaxed), 0);
+    assert_eq!(server.tester.limiter.withdrawn.load(Ordering::Relaxed), 0);
 }
 
 #[tokio::test]
@@ -239,24 +239,24 @@ async fn a_close_ends_a_wait() {
             ..HttpConfig::default()
         };
         let server = Server::start(config).await;
-        let checker = &server.tester.checker;
-        checker.stub("per-ip", verdict, DecidedBy::Owner);
+        let limiter = &server.tester.limiter;
+        limiter.stub("per-ip", verdict, DecidedBy::Owner);
         let path = format!("/v1/check?{query}");
         let stream = send(
             &server,
             &request(&path, WITHDRAW, r#"{"attributes":{"ip":"a"}}"#),
         );
-        until(&checker.started, 1).await;
+        until(&limiter.started, 1).await;
         assert!(!close(stream).await.starts_with("HTTP/1.1 200"));
-        until(&checker.withdrawn, rollbacks).await;
-        assert_eq!(checker.started.load(Ordering::Relaxed), 1);
+        until(&limiter.withdrawn, rollbacks).await;
+        assert_eq!(limiter.started.load(Ordering::Relaxed), 1);
     }
 }
 
 #[tokio::test]
 async fn a_reset_rolls_back_an_http_2_check() {
     let server = Server::start(HttpConfig::default()).await;
-    let checker = &server.tester.checker;
+    let limiter = &server.tester.limiter;
     let io = TokioIo::new(server.connect().await);
     let (mut sender, connection) = http2::handshake(TokioExecutor::new(), io).await.unwrap();
     tokio::spawn(connection);
@@ -267,17 +267,17 @@ async fn a_reset_rolls_back_an_http_2_check() {
     };
     for (count, (path, body)) in (1..).zip(CHECKS) {
         let response = send(path, body);
-        until(&checker.started, 2 * count - 1).await;
+        until(&limiter.started, 2 * count - 1).await;
         drop(response);
         let later = send("/v1/check", r#"{"attributes":{"ip":"a"}}"#);
         assert_eq!(
             later.await.unwrap().headers()["tollgate-withdraw"],
             "on-close"
         );
-        checker.gate.add_permits(1);
-        until(&checker.withdrawn, count).await;
+        limiter.gate.add_permits(1);
+        until(&limiter.withdrawn, count).await;
     }
-    assert_eq!(checker.withdrawn.load(Ordering::Relaxed), 8);
+    assert_eq!(limiter.withdrawn.load(Ordering::Relaxed), 8);
 }
 
 #[tokio::test]
@@ -303,29 +303,29 @@ async fn the_resets_of_a_stall_neither_charge_nor_end_an_http_2_connection() {
     let server = Server::start(HttpConfig::default()).await;
     let mut stream = TcpStream::connect(server.address).unwrap();
     stream.write_all(&bytes).unwrap();
-    until(&server.tester.checker.started, 1).await;
+    until(&server.tester.limiter.started, 1).await;
     let metrics = server.tester.get("/metrics").await.text;
     assert!(
         metrics.contains("call=\"forward_auth\",status=\"200\"} 1\n"),
         "{metrics}"
     );
-    assert_eq!(server.tester.checker.started.load(Ordering::Relaxed), 1);
+    assert_eq!(server.tester.limiter.started.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]
 async fn a_probe_reports_late_checks_but_not_those_that_wait_for_their_turn() {
     let server = Server::start(HttpConfig::default()).await;
-    let checker = &server.tester.checker;
+    let limiter = &server.tester.limiter;
     let backlog = async || {
         // Each call moves the fake clock on.
-        checker.work.fetch_add(100_000_000, Ordering::Relaxed);
+        limiter.work.fetch_add(100_000_000, Ordering::Relaxed);
         let response = server.tester.get("/readyz").await;
         response.header("tollgate-backlog").unwrap().to_owned()
     };
     let _waiting = send(&server, &request("/v1/check?max_wait_ms=9", "", CHECK));
-    until(&checker.started, 1).await;
+    until(&limiter.started, 1).await;
     assert_eq!([backlog().await, backlog().await], ["0", "0"]);
     let _late = send(&server, &request("/v1/check", "", CHECK));
-    until(&checker.started, 2).await;
+    until(&limiter.started, 2).await;
     assert_eq!([backlog().await, backlog().await], ["0", "1"]);
 }

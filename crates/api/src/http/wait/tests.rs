@@ -46,15 +46,15 @@ async fn a_response_is_delayed_by_the_decisions_delay() {
     let tester = Tester::new();
     for delay in [0, 1, 2500, 5000] {
         tester
-            .checker
+            .limiter
             .stub("per-key", after(delay), DecidedBy::Owner);
         assert_eq!(send(&tester, "?wait=true", CHECK).await, (delay, 0));
         for query in ["", "?wait=false", "?wait", "?await=true", "?a=b"] {
             assert_eq!(send(&tester, query, CHECK).await, (0, delay), "{query}");
         }
     }
-    tester.checker.stub("far", after(700), DecidedBy::Owner);
-    tester.checker.gate.add_permits(1);
+    tester.limiter.stub("far", after(700), DecidedBy::Owner);
+    tester.limiter.gate.add_permits(1);
     assert_eq!(send(&tester, "?a=b&wait=true", LATER).await, (700, 0));
 }
 
@@ -62,7 +62,7 @@ async fn a_response_is_delayed_by_the_decisions_delay() {
 async fn reported_times_exclude_the_wait() {
     let tester = Tester::new();
     tester
-        .checker
+        .limiter
         .stub("per-key", after(2500), DecidedBy::Owner);
     let response = tester.post("/v1/check?wait=true", CHECK).await.json();
     assert_eq!(response["reset_after_ms"], 57_500);
@@ -75,20 +75,20 @@ async fn an_invalid_wait_is_rejected_before_counting() {
     let response = tester.post("/v1/check?wait=yes", CHECK).await;
     assert_eq!(response.status, 400);
     assert_eq!(response.json()["field"], "wait");
-    assert_eq!(tester.checker.used(), 0);
+    assert_eq!(tester.limiter.used(), 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn waiters_beyond_the_bound_may_not_be_delayed() {
     let (tester, waiters) = (Tester::new(), Waiters::at_most(2));
     tester
-        .checker
+        .limiter
         .stub("per-key", after(1000), DecidedBy::Owner);
     let may_wait = async || {
         let allowed = Cell::new(None);
         let attempt = |turn: Turn| {
             allowed.set(Some(turn.max_delay));
-            let limits = vec![tester.checker.decided("api", "per-key")];
+            let limits = vec![tester.limiter.decided("api", "per-key")];
             let id = CheckId { boot: 0, number: 0 };
             Ok(NowOrLater::Now(Decision::new(id, limits)))
         };
@@ -98,7 +98,7 @@ async fn waiters_beyond_the_bound_may_not_be_delayed() {
             max_wait: Nanos::from_millis(5000),
             on_close: OnClose::default(),
         };
-        let turn = waiters.until_turn(&*tester.checker, check, attempt);
+        let turn = waiters.until_turn(&*tester.limiter, check, attempt);
         assert!(turn.await.is_ok());
         allowed.get() > Some(Nanos::ZERO)
     };

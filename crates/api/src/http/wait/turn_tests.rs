@@ -33,7 +33,7 @@ use crate::{
     header_families::HeaderFamilies,
     http::withdrawal::OnClose,
     http::{Http, HttpConfig},
-    limiter::{Acted, Checker},
+    limiter::{Acted, Limiter},
 };
 
 static KEY: HashKey = HashKey::new([7; 16]);
@@ -58,7 +58,7 @@ struct Entry {
     latency: Duration,
 }
 
-impl Checker for Entry {
+impl Limiter for Entry {
     fn now(&self) -> Nanos {
         self.owner.now()
     }

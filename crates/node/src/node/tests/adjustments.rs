@@ -269,7 +269,12 @@ async fn receipt_claims_are_not_tallied_or_cached() {
     let limit = policies.policy("default").unwrap().limit("user").unwrap();
     assert_eq!(limit.tally().allowed(DecidedBy::Owner), 30);
     assert_eq!(
-        entry.checker.pipeline.fallback_counters.last_answers.len(),
+        entry
+            .entry_node
+            .pipeline
+            .fallback_counters
+            .last_answers
+            .len(),
         1,
         "that of the user"
     );

@@ -15,7 +15,7 @@ use crate::{
     header_families::{Draft, Family, HeaderFamilies},
     http::response::{JSON, number},
     http::withdrawal,
-    limiter::Checker,
+    limiter::Limiter,
 };
 
 /// Enough for a typical response, including its header values.
@@ -168,10 +168,10 @@ impl Segments {
 }
 
 /// `X-RateLimit-*`, for the headline (most restrictive) limit.
-pub(super) fn write_x_rate_limit<C: Checker>(
+pub(super) fn write_x_rate_limit<L: Limiter>(
     segments: &mut Segments,
     headline: &LimitCheck,
-    checker: &C,
+    limiter: &L,
     now: Nanos,
 ) {
     number(&mut segments.buffer, headline.rule.capacity());
@@ -185,7 +185,7 @@ pub(super) fn write_x_rate_limit<C: Checker>(
         .reset_rounding(is_fixed.then(|| headline.rule.window()));
     number(
         &mut segments.buffer,
-        checker.wall_seconds(reset.saturating_add(rounding)),
+        limiter.wall_seconds(reset.saturating_add(rounding)),
     );
     segments.end_segment();
 }

@@ -7,12 +7,12 @@ use tollgate_limit::{CheckError, Cost, Counted, Decision, Limit, Nanos, Reading}
 use tollgate_wire::client::{Fault, FaultKind, HttpRequest, HttpResponse, PartialRequest, Subject};
 
 use super::{DescribedRequest, Fields, Text, Unstarted, respond, start::StartedRequest};
-use crate::{endpoint::MAX_UNCHECKED, http::withdrawal::OnClose, limiter::Checker};
+use crate::{endpoint::MAX_UNCHECKED, http::withdrawal::OnClose, limiter::Limiter};
 
 /// Derives the request's attributes and starts its check. `inline` is the subject's limit, if it has one.
 /// With a status, the call is the report of a response. After a fault, no check was attempted.
 pub(crate) fn start_request(
-    checker: &impl Checker,
+    limiter: &impl Limiter,
     now: Nanos,
     subject: &Subject<'_>,
     inline: Option<Arc<Limit>>,
@@ -21,7 +21,7 @@ pub(crate) fn start_request(
 ) -> Result<StartedRequest, Fault> {
     let request = describe(subject, cost, http, status, partial).map_err(bad_request)?;
     let reading = Some(Reading::parse(http.reading));
-    let started = request.start(checker, now, inline, reading, None);
+    let started = request.start(limiter, now, inline, reading, None);
     let mut started = started.map_err(|unstarted| match unstarted {
         Unstarted::Miswired(fault) => bad_request(fault),
         Unstarted::Incomplete(list) => PartialRequest::incomplete(list),
@@ -29,7 +29,7 @@ pub(crate) fn start_request(
     // Middleware of 0.10.0 would pass the header on to the end user.
     started.fields.take_if(|_| partial.is_none());
     match &started.checked {
-        Err(CheckError::UnknownPolicy { name }) if checker.lacks_policy_files() => {
+        Err(CheckError::UnknownPolicy { name }) if limiter.lacks_policy_files() => {
             return Err(Fault {
                 kind: FaultKind::Unavailable,
                 field: Some("policy".to_owned()),
@@ -42,10 +42,10 @@ pub(crate) fn start_request(
         Err(error) if error.faulty_attribute().is_none() => {}
         Ok(_) | Err(_) => {
             if http.unchecked > 0 {
-                checker.count_unchecked(http.unchecked.min(MAX_UNCHECKED));
+                limiter.count_unchecked(http.unchecked.min(MAX_UNCHECKED));
             }
             if let Some(count) = http.undelivered() {
-                checker.count_undelivered(count.min(MAX_UNCHECKED));
+                limiter.count_undelivered(count.min(MAX_UNCHECKED));
             }
         }
     }
@@ -54,14 +54,14 @@ pub(crate) fn start_request(
 
 /// The response for a decision, or else for the name of an invalid attribute.
 pub(crate) fn render_response(
-    checker: &impl Checker,
+    limiter: &impl Limiter,
     outcome: Result<&Decision, &str>,
     policy: &str,
     accepts_html: bool,
 ) -> HttpResponse {
-    let now = checker.now();
+    let now = limiter.now();
     let response = respond(
-        checker,
+        limiter,
         outcome,
         policy,
         &|| accepts_html,

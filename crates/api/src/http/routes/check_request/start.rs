@@ -12,7 +12,7 @@ use super::{DescribedRequest, fields};
 use crate::{
     fault::Fault,
     http::routes::forward_auth::wanted_attributes,
-    limiter::{Checker, submit},
+    limiter::{Limiter, submit},
 };
 
 /// A request's check, and the headers that its middleware gets besides the decision.
@@ -38,13 +38,13 @@ impl DescribedRequest<'_> {
     #[inline]
     pub(super) fn start(
         &self,
-        checker: &impl Checker,
+        limiter: &impl Limiter,
         now: Nanos,
         inline: Option<Arc<Limit>>,
         reading: Option<Reading>,
         trace: Option<TraceContext>,
     ) -> Result<StartedRequest, Unstarted> {
-        let (name, policies) = (self.policy(), checker.policies());
+        let (name, policies) = (self.policy(), limiter.policies());
         let policy = match inline {
             Some(_) => Some(Policy::of_inline_limits()),
             None => policies.policy(name),
@@ -53,7 +53,7 @@ impl DescribedRequest<'_> {
             let attributes = Attributes::new();
             let subject = Subject::Policy { name, attributes };
             return Ok(StartedRequest {
-                checked: self.start_check(checker, now, subject, trace),
+                checked: self.start_check(limiter, now, subject, trace),
                 warning: None,
                 wanted_reports: None,
                 fields: None,
@@ -62,20 +62,20 @@ impl DescribedRequest<'_> {
         let limits = inline
             .as_ref()
             .map_or_else(|| policy.limits(), std::slice::from_ref);
-        let wanted = wanted_attributes(checker, policy);
-        let has_page = checker.refusal_style(name).is_some_and(|it| it.has_page);
+        let wanted = wanted_attributes(limiter, policy);
+        let has_page = limiter.refusal_style(name).is_some_and(|it| it.has_page);
         let needed = fields::needed(policy, limits, &wanted, has_page);
         let sent = self.fields.list.as_deref();
         if let Some(list) = sent.and_then(|sent| fields::completed(sent, &needed)) {
             return Err(Unstarted::Incomplete(list));
         }
         let attributes = match inline {
-            Some(_) => self.inline_attributes(checker, &wanted),
+            Some(_) => self.inline_attributes(limiter, &wanted),
             None => self.attributes(policy, reading, &wanted),
         };
         if self.takes_permits()
             && let Some(fault) = self.unlisted_proxy(policy.attribute_rules())
-            && checker.is_enforcing()
+            && limiter.is_enforcing()
             && policy.exemption(&attributes).is_none()
             && limits.iter().any(|it| counts_by_address(it, &attributes))
         {
@@ -94,7 +94,7 @@ impl DescribedRequest<'_> {
         };
         let news = Some(needed).filter(|needed| sent != Some(needed));
         Ok(StartedRequest {
-            checked: self.start_check(checker, now, subject, trace),
+            checked: self.start_check(limiter, now, subject, trace),
             warning,
             wanted_reports,
             fields: news.and_then(|list| list.try_into().ok()),
@@ -109,11 +109,11 @@ impl DescribedRequest<'_> {
     /// An inline limit's key, and the rest of the request if a block needs it.
     fn inline_attributes<'r>(
         &'r self,
-        checker: &impl Checker,
+        limiter: &impl Limiter,
         wanted: &'r [String],
     ) -> Attributes<'r> {
         let mut key = self.inline_key();
-        if checker.block_attributes().is_some_and(|it| !it.is_empty()) {
+        if limiter.block_attributes().is_some_and(|it| !it.is_empty()) {
             let request = self.attributes(Policy::of_inline_limits(), None, wanted);
             for (name, value) in request.into_pairs() {
                 if key.value(&name).is_none() {
@@ -127,7 +127,7 @@ impl DescribedRequest<'_> {
     #[inline]
     fn start_check(
         &self,
-        checker: &impl Checker,
+        limiter: &impl Limiter,
         now: Nanos,
         subject: Subject<'_>,
         trace: Option<TraceContext>,
@@ -140,7 +140,7 @@ impl DescribedRequest<'_> {
         let mut request = CheckRequest::new(subject, call, self.cost, Mode::Consume);
         request.trace = trace;
         let has_header = |name: &str| !self.lines(name).is_empty();
-        submit(checker, now, &request, || self.source(&has_header))
+        submit(limiter, now, &request, || self.source(&has_header))
     }
 }
 

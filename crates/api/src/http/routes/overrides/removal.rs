@@ -15,7 +15,7 @@ use crate::{
         response::{problem::Problem, to_json},
         scope::Scope,
     },
-    limiter::Checker,
+    limiter::Limiter,
     operator::{Operator, overrides::OverridesBody, usage::Customer},
 };
 
@@ -32,8 +32,8 @@ pub(super) struct Selector {
     pub(super) attributes: Vec<(String, String)>,
 }
 
-pub(in crate::http::routes) async fn remove<C: Checker, O: Operator>(
-    State(shared): State<Arc<Shared<C, O>>>,
+pub(in crate::http::routes) async fn remove<L: Limiter, O: Operator>(
+    State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     request: Request<Body>,
 ) -> Response {
@@ -52,7 +52,7 @@ pub(in crate::http::routes) async fn remove<C: Checker, O: Operator>(
             .search(operator, scope)
             .await
             .map_err(|it| problem(it, false))?;
-        let policies = shared.checker.policies();
+        let policies = shared.limiter.policies();
         let still_blocked =
             |pairs: &[(String, String)]| remaining_block(operator, &policies, scope, pairs);
         let Some(first) = found.first() else {
