@@ -17,10 +17,10 @@ use futures_util::future::BoxFuture;
 use http::StatusCode;
 use tokio::sync::Semaphore;
 use tollgate_limit::{
-    Action, ActionError, AlgorithmSpec, AmendedLimit, Amount, Call, ChargedAt, CheckError, CheckId,
-    CheckRequest, Cost, CostSpec, CounterRequest, DecidedBy, Decider, Decision, HashKey, KeyHash,
-    Limit, LimitCheck, LimitSpec, MAX_LIMITS_PER_POLICY, Mode, Nanos, NodeId, NowOrLater, Outcome,
-    PauseError, Policies, Reason, Receipt, Subject, TierTable, Verdict,
+    Action, ActionError, AdjustedLimit, AlgorithmSpec, Amount, Call, ChargedAt, CheckError,
+    CheckId, CheckRequest, Cost, CostSpec, CounterRequest, DecidedBy, Decider, Decision, HashKey,
+    KeyHash, Limit, LimitCheck, LimitSpec, MAX_LIMITS_PER_POLICY, Mode, Nanos, NodeId, NowOrLater,
+    Outcome, PauseError, Policies, Reason, Receipt, Subject, TierTable, Verdict,
 };
 
 pub(crate) use self::operator::FakeOperator;
@@ -358,16 +358,16 @@ impl Limiter for FakeLimiter {
     fn act(&self, _now: Nanos, receipt: Receipt, action: Action) -> Acted {
         let action_error = *self.action_error.lock().unwrap();
         // An adjustment of a fallback counter is reported as pending.
-        let amended = receipt.items.iter().map(|item| {
+        let adjusted = receipt.items.iter().map(|item| {
             let is_at_owner = item.at == ChargedAt::Owner;
-            AmendedLimit {
+            AdjustedLimit {
                 limit: item.limit.as_str().into(),
                 rule: item.charge.rule,
                 now: is_at_owner.then_some(ALLOWED),
                 node: is_at_owner.then(|| node("n2")),
             }
         });
-        let result = action_error.map_or_else(|| Ok(amended.collect()), Err);
+        let result = action_error.map_or_else(|| Ok(adjusted.collect()), Err);
         if result.is_ok() {
             self.actions.lock().unwrap().push((receipt, action));
         }
@@ -377,17 +377,17 @@ impl Limiter for FakeLimiter {
     fn refund(&self, _now: Nanos, request: &CheckRequest<'_>) -> Result<Acted, CheckError> {
         let applied = self.applied(request)?;
         let mut refunds = self.refunds.lock().unwrap();
-        let amended = applied.iter().map(|one| {
+        let adjusted = applied.iter().map(|one| {
             refunds.push((one.limit.name().to_owned(), one.cost.units()));
-            AmendedLimit {
+            AdjustedLimit {
                 limit: one.limit.name().into(),
                 rule: one.rule,
                 now: Some(ALLOWED),
                 node: Some(node("n2")),
             }
         });
-        let amended: Vec<_> = amended.collect();
-        Ok(Box::pin(async move { Ok(amended) }))
+        let adjusted: Vec<_> = adjusted.collect();
+        Ok(Box::pin(async move { Ok(adjusted) }))
     }
 
     fn recent_stall(&self) -> Nanos {

@@ -5,7 +5,7 @@ use std::{fmt, pin::Pin, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use http::StatusCode;
 use tollgate_limit::{
-    Action, ActionError, AmendedLimit, Attributes, CheckError, CheckRequest, CounterOperation,
+    Action, ActionError, AdjustedLimit, Attributes, CheckError, CheckRequest, CounterOperation,
     CounterState, Decision, DirectCounter, HashKey, KeyHash, Limit, LimitSpec, Nanos, NowOrLater,
     PauseError, Policies, Receipt,
 };
@@ -26,7 +26,7 @@ pub struct PauseTarget {
 }
 
 /// The pending result of an adjustment: the new state of each affected limit.
-pub type Acted = Pin<Box<dyn Future<Output = Result<Vec<AmendedLimit>, ActionError>> + Send>>;
+pub type Acted = Pin<Box<dyn Future<Output = Result<Vec<AdjustedLimit>, ActionError>> + Send>>;
 
 /// Decides checks and adjusts charges, for any protocol.
 pub trait Limiter: Send + Sync + 'static {

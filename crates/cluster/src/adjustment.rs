@@ -5,7 +5,7 @@
 //!
 //! | [`Change`] | What it does to the counter |
 //! | --- | --- |
-//! | `GiveBack` | Undoes one particular charge, found by its position in the counter. This is called a *rollback*. |
+//! | `Rollback` | Undoes one particular charge, found by its position in the counter. This is called a *rollback*. |
 //! | `RefundOf` | Subtracts a charge whose age is known, but whose position is not. |
 //! | `Refund` | Subtracts a cost from the oldest counts. |
 //! | `Charge` | Adds a cost, even beyond the limit. |
@@ -45,14 +45,14 @@ impl Adjustment {
         let (key, rule, cost, slice) = (charge.key, charge.rule, charge.cost, charge.slice);
         Self {
             request: CounterRequest { key, rule, cost },
-            change: Change::GiveBack { slice, age },
+            change: Change::Rollback { slice, age },
         }
     }
 
     /// Whether this undoes one particular charge.
     #[must_use]
     pub const fn is_rollback(&self) -> bool {
-        matches!(self.change, Change::GiveBack { .. })
+        matches!(self.change, Change::Rollback { .. })
     }
 
     /// How long the adjustment stays relevant, which is as long as a new charge stays in the counter: the longer of the
@@ -64,7 +64,7 @@ impl Adjustment {
         let charge_lifetime = rule.algorithm.refill_time().max(window);
         let ban = match self.change {
             Change::Reset => rule.ban.map_or(Nanos::ZERO, |ban| ban.longest),
-            Change::GiveBack { .. }
+            Change::Rollback { .. }
             | Change::Refund
             | Change::RefundOf { .. }
             | Change::Charge
@@ -78,7 +78,7 @@ impl Adjustment {
     #[must_use]
     pub fn life_left(&self, age: Nanos) -> Nanos {
         match self.change {
-            Change::GiveBack { .. } | Change::Refund | Change::RefundOf { .. } => {
+            Change::Rollback { .. } | Change::Refund | Change::RefundOf { .. } => {
                 self.lifetime().saturating_sub(age)
             }
             Change::Charge | Change::Failure | Change::Reset => self.lifetime(),
@@ -89,7 +89,7 @@ impl Adjustment {
     #[must_use]
     pub fn life_left_on_delivery(&self) -> Nanos {
         match self.change {
-            Change::GiveBack { age, .. } | Change::RefundOf { age } => {
+            Change::Rollback { age, .. } | Change::RefundOf { age } => {
                 self.life_left(age.saturating_sub(AGE_MARGIN))
             }
             Change::Refund | Change::Charge | Change::Failure | Change::Reset => self.lifetime(),
@@ -103,7 +103,7 @@ impl Adjustment {
     #[must_use]
     pub const fn suits_any_owner(&self) -> bool {
         match self.change {
-            Change::GiveBack { .. } => matches!(
+            Change::Rollback { .. } => matches!(
                 self.request.rule.algorithm,
                 Algorithm::Concurrency(_) | Algorithm::FixedWindow(_)
             ),
@@ -131,7 +131,7 @@ impl Adjustment {
     /// Updates the age in a rollback or refund, which grows while the adjustment is queued.
     pub(crate) fn with_current_age(mut self, now: Nanos, expires: Nanos) -> Self {
         let current = self.max_charge_age(now, expires);
-        if let Change::RefundOf { age } | Change::GiveBack { age, .. } = &mut self.change {
+        if let Change::RefundOf { age } | Change::Rollback { age, .. } = &mut self.change {
             *age = current;
         }
         self
@@ -151,8 +151,7 @@ impl Adjustment {
 /// An adjustment on its way to the key's owner, with what it takes to reroute it if the owner changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AdjustmentEnvelope {
-    /// The adjustment. "Amendment" is an older word for it, kept here for compatibility.
-    pub amendment: Adjustment,
+    pub adjustment: Adjustment,
     /// When the adjustment becomes irrelevant.
     pub expires: Nanos,
     /// The only boot that can apply it unchanged; `None` if any owner of the key can.
@@ -164,7 +163,7 @@ impl AdjustmentEnvelope {
     #[must_use]
     pub const fn new(adjustment: Adjustment, expires: Nanos, boot: Option<BootId>) -> Self {
         Self {
-            amendment: adjustment,
+            adjustment,
             expires,
             boot,
         }
@@ -179,22 +178,22 @@ impl AdjustmentEnvelope {
     /// The adjustment.
     #[must_use]
     pub const fn adjustment(&self) -> Adjustment {
-        self.amendment
+        self.adjustment
     }
 
     /// The slot of the adjusted key.
     #[must_use]
     pub fn slot(&self) -> SlotId {
-        self.amendment.request.key.slot()
+        self.adjustment.request.key.slot()
     }
 
     /// Adapts the adjustment to the key's current owner and updates its age.
     #[must_use]
     pub fn for_owner(mut self, now: Nanos, owner: BootId) -> Self {
-        self.amendment = self.amendment.with_current_age(now, self.expires);
+        self.adjustment = self.adjustment.with_current_age(now, self.expires);
         if self.boot.is_some_and(|boot| boot != owner) {
-            let age = self.amendment.max_charge_age(now, self.expires);
-            self.amendment = self.amendment.for_another_owner(age);
+            let age = self.adjustment.max_charge_age(now, self.expires);
+            self.adjustment = self.adjustment.for_another_owner(age);
             self.boot = None;
         }
         self

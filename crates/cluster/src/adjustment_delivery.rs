@@ -51,7 +51,7 @@ struct Entry<H> {
 impl<H> Entry<H> {
     fn into_envelope(self, owner: BootId) -> (AdjustmentEnvelope, H) {
         let envelope = AdjustmentEnvelope {
-            amendment: self.adjustment,
+            adjustment: self.adjustment,
             expires: self.expires,
             // Some rollbacks identify their charge by a time slice on this owner's monotonic clock,
             // which means nothing to another process.

@@ -2,7 +2,7 @@
 //!
 //! # Copies and changes
 //!
-//! The follower subscribes to slots. It gets a full copy of each slot, and a `Copied` message to say that the copy is
+//! The follower subscribes to slots. It gets a full copy of each slot, and a `ReplicaComplete` message to say that the copy is
 //! complete. From then on it gets each changed series.
 //!
 //! A change waits in two places. First the store marks the counter as *unsent*. Later the caller collects the marked
@@ -210,10 +210,10 @@ impl ReplicationSender {
 
         let reopened = chunk.slots.without(&still_closed);
         self.progress.handle_handoff_cancelled(&reopened);
-        // If a slot was waiting for a full copy, the handoff has just sent one. The follower still expects `Copied`.
+        // If a slot was waiting for a full copy, the handoff has just sent one. The follower still expects `ReplicaComplete`.
         let copied = self.progress.handle_handoff_sent(&still_closed);
         if !copied.is_empty() {
-            self.outbox.push_back(Delivery::Copied(copied));
+            self.outbox.push_back(Delivery::ReplicaComplete(copied));
         }
         if !still_closed.is_empty() {
             self.outbox.push_back(Delivery::Final(still_closed));
@@ -247,7 +247,7 @@ impl ReplicationSender {
     /// Prepares a full copy of as many waiting slots as fit one chunk.
     ///
     /// A slot that is closed here may be one that another node is still handing to this node, so counts may be missing.
-    /// Its copy therefore gets no `Copied`, and is repeated when the slot opens.
+    /// Its copy therefore gets no `ReplicaComplete`, and is repeated when the slot opens.
     fn prepare_copy(&mut self, now: Nanos, store: &Store) {
         // Read this before the export, so that a slot opened during it is copied again.
         let open = store.open_subset(self.progress.needs_copy());
@@ -263,7 +263,7 @@ impl ReplicationSender {
         }
         let complete = chunk.slots.intersection(&open);
         if !complete.is_empty() {
-            self.outbox.push_back(Delivery::Copied(complete));
+            self.outbox.push_back(Delivery::ReplicaComplete(complete));
         }
     }
 }

@@ -107,7 +107,7 @@ mod mutants {
             let known = charged.entry(name).or_insert_with(|| series.body.clone());
             let is_charged = match known {
                 Body::Counts { latest: known, .. } => *known < latest,
-                Body::Void => true,
+                Body::Tombstone => true,
             };
             if is_charged {
                 *known = series.body.clone();

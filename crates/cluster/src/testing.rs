@@ -83,7 +83,7 @@ pub(crate) fn adjustment(change: Change) -> Adjustment {
 }
 
 pub(crate) fn rollback(slice: u64) -> Adjustment {
-    adjustment(Change::GiveBack {
+    adjustment(Change::Rollback {
         slice,
         age: Nanos::ZERO,
     })

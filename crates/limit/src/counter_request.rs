@@ -9,7 +9,7 @@ use crate::{
 /// The longest pause.
 pub const MAX_PAUSE: Nanos = Nanos::from_millis(3_600_000);
 
-/// A request to charge one counter. A check has one ask for each limit that applies to it.
+/// A request to charge one counter. A check has one for each limit that applies to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CounterRequest {
     /// The counter's key.
@@ -28,7 +28,7 @@ pub struct CounterRequest {
 ///
 /// | Variant | The caller knows |
 /// | --- | --- |
-/// | `GiveBack` | That this store made the charge, where in the counter it went, and how long ago |
+/// | `Rollback` | That this store made the charge, where in the counter it went, and how long ago |
 /// | `RefundOf` | Only how long ago the charge was made |
 /// | `Refund` | Nothing, so the whole cost is subtracted |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub enum Change {
     ///
     /// A bucket refunds only the part of the charge that has not drained; older charges drain first. Where it cannot
     /// tell that part exactly, it refunds less, but at least the cost minus what can drain in `age`.
-    GiveBack {
+    Rollback {
         /// Where in the counter the charge went, such as a window's time slice: its
         /// [`Verdict::charged_slice`](crate::Verdict::charged_slice).
         slice: u64,

@@ -79,7 +79,7 @@ pub enum Body {
         words: SeriesWords,
     },
     /// A tombstone: the series is deleted up to this version, as by a reset.
-    Void,
+    Tombstone,
 }
 
 /// One version of a writer's contribution to a counter.

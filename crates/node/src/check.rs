@@ -135,7 +135,7 @@ impl EntryNode {
     ) {
         let answers = &self.fallback_counters().last_answers;
         match change {
-            Change::GiveBack { .. } | Change::Refund | Change::RefundOf { .. } => {
+            Change::Rollback { .. } | Change::Refund | Change::RefundOf { .. } => {
                 answers.refund(now, request.key, request.cost);
             }
             Change::Charge => answers.charge(now, request.key, request.cost),
@@ -181,7 +181,7 @@ impl EntryNode {
         now.saturating_add(self.longest_wait)
     }
 
-    /// Decides a client's check of the limits that [`select`](Self::select) found. `start_bans` may amend the decision
+    /// Decides a client's check of the limits that [`select`](Self::select) found. `start_bans` may change the decision
     /// before it is recorded.
     #[inline]
     pub(crate) fn start(

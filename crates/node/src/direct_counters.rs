@@ -112,7 +112,7 @@ impl DirectCounters {
         let age = Nanos::ZERO;
         let rollback = operation
             .charged_window
-            .map(|slice| Change::GiveBack { slice, age });
+            .map(|slice| Change::Rollback { slice, age });
         Operation {
             index,
             check: self.entry_node.prepare_direct(counter, applied),

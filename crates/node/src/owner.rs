@@ -254,7 +254,7 @@ impl LocalNode {
         let cost = i64::try_from(adjustment.request.cost.units()).unwrap_or(i64::MAX);
         let units = match adjustment.change {
             Change::Charge => cost,
-            Change::GiveBack { .. } | Change::Refund | Change::RefundOf { .. } => -cost,
+            Change::Rollback { .. } | Change::Refund | Change::RefundOf { .. } => -cost,
             Change::Failure | Change::Reset => return,
         };
         let correction = UseCorrection { key, tenant, units };

@@ -19,8 +19,8 @@ pub struct History {
     /// Every check, with one entry for each of its limits.
     pub answers: Vec<Answer>,
     /// Refunds, releases, resets and reported failures.
-    pub amends: Vec<Amend>,
-    /// The rollbacks of charges whose reply came too late. Other rollbacks are the answers that say [`Said::Given`].
+    pub adjustments: Vec<Adjustment>,
+    /// The rollbacks of charges whose reply came too late. Other rollbacks are the answers that say [`Response::Given`].
     pub rollbacks: Vec<Rollback>,
     /// The injected faults.
     pub faults: Vec<Fault>,
@@ -46,7 +46,7 @@ impl History {
         Self {
             rules: BTreeMap::new(),
             answers: Vec::new(),
-            amends: Vec::new(),
+            adjustments: Vec::new(),
             rollbacks: Vec::new(),
             faults: Vec::new(),
             slowdowns: Vec::new(),
@@ -92,7 +92,7 @@ pub struct Answer {
     /// When the check was decided, if known.
     pub decided: Option<Nanos>,
     /// The result.
-    pub attribution: Said,
+    pub attribution: Response,
     /// The role of the deciding node.
     pub by: DecidedBy,
     /// The node that decided.
@@ -120,16 +120,19 @@ impl Answer {
     #[must_use]
     pub fn admitted(&self) -> u64 {
         match (self.attribution, self.by) {
-            (Said::Admitted, DecidedBy::Switch) => 0,
-            (Said::Admitted, _counted) => self.cost,
-            (Said::Peeked | Said::Given | Said::Refused(_) | Said::Nothing, _any) => 0,
+            (Response::Admitted, DecidedBy::Switch) => 0,
+            (Response::Admitted, _counted) => self.cost,
+            (
+                Response::Peeked | Response::Given | Response::Refused(_) | Response::Nothing,
+                _any,
+            ) => 0,
         }
     }
 }
 
 /// The result of one limit, as the client saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Said {
+pub enum Response {
     /// The check is admitted, and this limit counts it.
     Admitted,
     /// The check was a peek, or costs nothing on this limit.
@@ -144,11 +147,11 @@ pub enum Said {
 
 /// An adjustment of one counter.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Amend {
+pub struct Adjustment {
     /// The counter.
     pub key: String,
     /// The kind of adjustment.
-    pub what: Amended,
+    pub what: AdjustmentKind,
     /// When the client sent it.
     pub asked: Nanos,
     /// When it was acknowledged. Without an acknowledgement it may be applied at any time, or never.
@@ -157,7 +160,7 @@ pub struct Amend {
 
 /// The kind of an adjustment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Amended {
+pub enum AdjustmentKind {
     /// Returns units: a refund, the release of a permit, or a reported success.
     Refund {
         /// The units to return.

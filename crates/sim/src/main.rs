@@ -131,7 +131,7 @@ fn print_timeline(out: &mut impl Write, key: &str, history: &History) -> io::Res
         let boot = it.boot.0 % 0x1000;
         lines.push((at, format!("{attribution:?} {cost}, check {check} sent at {asked} to {entry}, by {by} {node}/{boot:03x}{degraded}")));
     }
-    for it in history.amends.iter().filter(|it| it.key == key) {
+    for it in history.adjustments.iter().filter(|it| it.key == key) {
         lines.push((
             it.asked,
             format!("{:?}, acknowledged {:?}", it.what, it.answered.map(millis)),

@@ -141,11 +141,11 @@ pub struct StoreStats {
     /// Foreign series: the stored copies of other stores' counts.
     pub foreign: u64,
     /// Stored tombstones. A tombstone *voids* a deleted series.
-    pub voids: u64,
+    pub tombstones: u64,
     /// Counters that are *due* for replication, and wait in an outbox. One counter may be queued twice.
     pub due: u64,
     /// Compactions: how often several series of a counter were *folded* into one, to save memory.
-    pub folded: u64,
+    pub compactions: u64,
     /// Received series (not checks) that were refused, as malformed or because their counter had too many series.
     pub refused: u64,
 }
@@ -156,9 +156,9 @@ impl StoreStats {
         let to_u64 = |count: usize| u64::try_from(count).unwrap_or(0);
         add(&mut self.keys, to_u64(shard.table.total_count()));
         add(&mut self.foreign, to_u64(shard.table.foreign_count()));
-        add(&mut self.voids, to_u64(shard.table.tombstone_count()));
+        add(&mut self.tombstones, to_u64(shard.table.tombstone_count()));
         add(&mut self.due, to_u64(shard.outbox.len()));
-        add(&mut self.folded, shard.compactions);
+        add(&mut self.compactions, shard.compactions);
         add(&mut self.refused, shard.refused_series);
         add(&mut self.bytes, to_u64(shard.bytes()));
         add(&mut self.expired, shard.dropped.expired);

@@ -67,7 +67,7 @@ fn check_all(store: &Store, from: Nanos, requests: &[CounterRequest], verdicts: 
                 store.adjust(
                     now,
                     request,
-                    Change::GiveBack {
+                    Change::Rollback {
                         slice,
                         age: Nanos::MAX,
                     },

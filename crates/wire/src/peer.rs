@@ -32,8 +32,8 @@ pub use self::{
         put_verdicts, read_reply, read_verdict,
     },
     request::{
-        Amend, Hello, Request, is_unknown_request, put_check, put_request, read_peer_request,
-        read_request, shape_number,
+        Hello, PeerAdjustment, Request, is_unknown_request, put_check, put_request,
+        read_peer_request, read_request, shape_number,
     },
     status::{Absence, Loss, MemberStatus},
     switches::{Register, Switches},

@@ -66,7 +66,7 @@ pub enum Delivery {
     /// Series to merge.
     Batch(Vec<Series>),
     /// The full copy of these slots is complete.
-    Copied(SlotSet),
+    ReplicaComplete(SlotSet),
     /// The final delta of these slots is complete, and the source no longer decides them.
     Final(SlotSet),
     /// Acknowledges the report with this number.
@@ -128,7 +128,7 @@ pub fn read_order(mut body: &[u8]) -> Result<Order, CodecError> {
 #[derive(Serialize, Deserialize)]
 enum RawDelivery {
     Batch,
-    Copied,
+    ReplicaComplete,
     Final,
     Reported { number: u64 },
 }
@@ -145,8 +145,8 @@ pub fn put_delivery(body: &mut Vec<u8>, delivery: &Delivery) -> Result<(), Codec
             codec::put(body, &RawDelivery::Batch)?;
             put_batch(body, series)?;
         }
-        Delivery::Copied(slots) => {
-            codec::put(body, &RawDelivery::Copied)?;
+        Delivery::ReplicaComplete(slots) => {
+            codec::put(body, &RawDelivery::ReplicaComplete)?;
             put_slots(body, slots)?;
         }
         Delivery::Final(slots) => {
@@ -166,7 +166,7 @@ pub fn read_delivery(mut body: &[u8]) -> Result<Delivery, CodecError> {
     let body = &mut body;
     let delivery = match codec::take(body)? {
         RawDelivery::Batch => Delivery::Batch(read_batch(body)?),
-        RawDelivery::Copied => Delivery::Copied(read_slots(body)?),
+        RawDelivery::ReplicaComplete => Delivery::ReplicaComplete(read_slots(body)?),
         RawDelivery::Final => Delivery::Final(read_slots(body)?),
         RawDelivery::Reported { number } => Delivery::Reported(number),
     };

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tollgate_limit::{Algorithm, DecidedBy, Nanos, NodeId, Reason, Rule, SlidingWindow, Window};
-use tollgate_sim::history::{Answer, End, Fault, Held, History, Said, Terms};
+use tollgate_sim::history::{Answer, End, Fault, Held, History, Response, Terms};
 use tollgate_wire::identity::BootId;
 
 use crate::{
@@ -86,13 +86,13 @@ fn answer(run: &Run, asked: &SentCheck) -> Answer {
     let end = Nanos::from(asked.at + asked.took);
     let mut boots = run.boots.iter().rev();
     let boot = boots.find(|boot| boot.node == node.as_str() && boot.since <= end);
-    let said = match &asked.reply {
-        Reply::Limit(limit) if limit["allowed"] == true => Said::Admitted,
+    let response = match &asked.reply {
+        Reply::Limit(limit) if limit["allowed"] == true => Response::Admitted,
         Reply::Limit(_) => {
             let is_it = |reason: &Reason| asked.word("reason") == Some(reason.as_str());
-            Said::Refused(Reason::ALL.into_iter().find(is_it).unwrap())
+            Response::Refused(Reason::ALL.into_iter().find(is_it).unwrap())
         }
-        Reply::Wrong(_) | Reply::Nothing => Said::Nothing,
+        Reply::Wrong(_) | Reply::Nothing => Response::Nothing,
     };
     Answer {
         check: asked.number,
@@ -100,9 +100,9 @@ fn answer(run: &Run, asked: &SentCheck) -> Answer {
         cost: 1,
         entry,
         asked: asked.at.into(),
-        answered: (said != Said::Nothing).then_some(end),
+        answered: (response != Response::Nothing).then_some(end),
         decided: None,
-        said,
+        response,
         by: decided_by(asked),
         node,
         boot: BootId(boot.map_or(0, |boot| boot.id)),
@@ -118,8 +118,8 @@ fn decided_by(asked: &SentCheck) -> DecidedBy {
         DecidedBy::Fallback,
         DecidedBy::Switch,
     ];
-    let said = asked.word("decided_by");
-    let found = all.into_iter().find(|by| said == Some(by.as_str()));
+    let response = asked.word("decided_by");
+    let found = all.into_iter().find(|by| response == Some(by.as_str()));
     found.unwrap_or(DecidedBy::Owner)
 }
 

@@ -194,12 +194,12 @@ fn adjustments() -> Vec<Endpoint> {
     let refund = "Refunds a check by its id, or refunds a cost to the matching limits.";
     let report = "Reports success or failure to limits that count failures.";
     let release = "Releases concurrency permits. Idempotent.";
-    let amended = || ResponseKind::Json(name::<responses::Amended>());
+    let adjusted = || ResponseKind::Json(name::<responses::Amended>());
     let mut endpoints = vec![
-        post::<requests::Settle>("/v1/settle", amended(), settle),
-        post::<requests::Refund>("/v1/refund", amended(), refund),
-        post::<requests::Report>("/v1/report", amended(), report),
-        post::<requests::Release>("/v1/release", amended(), release),
+        post::<requests::Settle>("/v1/settle", adjusted(), settle),
+        post::<requests::Refund>("/v1/refund", adjusted(), refund),
+        post::<requests::Report>("/v1/report", adjusted(), report),
+        post::<requests::Release>("/v1/release", adjusted(), release),
         post::<requests::Pause>(
             "/v1/pause",
             ResponseKind::Json(name::<responses::Paused>()),

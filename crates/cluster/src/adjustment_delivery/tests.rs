@@ -31,7 +31,7 @@ fn an_adjustment_is_resent_until_acknowledged() {
     assert_eq!(queue.push(at(0), rollback(8)), Ok(1));
     let sent: Vec<_> = queue.due(at(0), RETRY).collect();
     let age = AGE_MARGIN;
-    let aged = |slice| adjustment(Change::GiveBack { slice, age });
+    let aged = |slice| adjustment(Change::Rollback { slice, age });
     assert_eq!(sent, [(0, aged(7)), (1, aged(8))]);
     assert_eq!(due(&mut queue, 99), []);
     assert!(queue.is_outstanding(0));
@@ -81,14 +81,14 @@ fn a_restart_returns_all_adjustments_and_ties_rollbacks_to_the_old_boot() {
         Change::Reset,
     ]
     .map(adjustment);
-    for amendment in portable {
-        queue.push(at(0), amendment).unwrap();
+    for adjustment in portable {
+        queue.push(at(0), adjustment).unwrap();
     }
     assert_eq!(queue.set_target_boot(BootId(1)), []);
     assert_eq!(queue.len(), 5);
     let returned = |adjustment, boot| (AdjustmentEnvelope::new(adjustment, at(1_000), boot), ());
     let mut expected = vec![returned(rollback(1), Some(BootId(1)))];
-    expected.extend(portable.map(|amendment| returned(amendment, None)));
+    expected.extend(portable.map(|adjustment| returned(adjustment, None)));
     assert_eq!(queue.set_target_boot(BootId(2)), expected);
     assert!(queue.is_empty());
     assert_eq!(
@@ -111,11 +111,11 @@ fn a_rejected_adjustment_is_returned_once() {
     });
     queue.push(at(0), release).unwrap();
     let (returned, ()) = queue.remove(0).unwrap();
-    let actual = (returned.amendment, returned.boot);
+    let actual = (returned.adjustment, returned.boot);
     assert_eq!(actual, (rollback(1), Some(BootId(1))));
-    assert_eq!(queue.remove(2).unwrap().0.amendment, release, "by number");
+    assert_eq!(queue.remove(2).unwrap().0.adjustment, release, "by number");
     let (returned, ()) = queue.remove(1).unwrap();
-    assert_eq!((returned.amendment, returned.expires), (charge, at(1_000)));
+    assert_eq!((returned.adjustment, returned.expires), (charge, at(1_000)));
     assert_eq!(queue.remove(1), None, "once");
     assert_eq!(due(&mut queue, 100), []);
 }
@@ -132,7 +132,7 @@ fn a_late_adjustment_is_resent_under_a_new_number() {
     let age = at(110).saturating_add(AGE_MARGIN);
     assert_eq!(
         again,
-        [(1, adjustment(Change::GiveBack { slice: 7, age }))],
+        [(1, adjustment(Change::Rollback { slice: 7, age }))],
         "it stays a rollback for the same owner"
     );
     assert_eq!(
@@ -153,7 +153,7 @@ fn a_late_adjustment_is_returned_if_the_queue_is_full() {
         assert_eq!(queue.push(at(0), rollback(slice)), Ok(slice));
     }
     let (returned, ()) = queue.requeue(at(10), 5).unwrap();
-    assert_eq!(returned.amendment, rollback(5));
+    assert_eq!(returned.adjustment, rollback(5));
     assert_eq!(returned.boot, Some(BootId(1)));
 }
 
@@ -208,13 +208,13 @@ fn a_rollback_becomes_a_refund_for_another_boot() {
     let (charged, other) = (BootId(1), BootId(2));
     let queued = change(rollback(7), Some(charged));
     let age = at(2_591);
-    let older = |boot| change(adjustment(Change::GiveBack { slice: 7, age }), boot);
+    let older = |boot| change(adjustment(Change::Rollback { slice: 7, age }), boot);
     assert_eq!(queued.for_owner(at(500), charged), older(Some(charged)));
     let refund = change(adjustment(Change::RefundOf { age }), None);
     assert_eq!(queued.for_owner(at(500), other), refund);
     assert_eq!(refund.for_owner(at(500), other), refund);
     assert_eq!(
-        refund.amendment.request, queued.amendment.request,
+        refund.adjustment.request, queued.adjustment.request,
         "the cost is unchanged"
     );
     let for_any = change(rollback(7), None);
@@ -226,10 +226,13 @@ fn a_rollback_becomes_a_refund_for_another_boot() {
 fn a_rerouted_refund_carries_the_current_age_of_the_charge() {
     let queued = AdjustmentEnvelope::new(rollback(7), at(1_009), Some(BootId(1)));
     let refund = queued.for_owner(at(500), BootId(2));
-    assert_eq!(refund.amendment.change, Change::RefundOf { age: at(2_591) });
+    assert_eq!(
+        refund.adjustment.change,
+        Change::RefundOf { age: at(2_591) }
+    );
     let mut queue = AdjustmentQueue::new(BootId(2));
     queue
-        .push_until(refund.expires, refund.amendment, ())
+        .push_until(refund.expires, refund.adjustment, ())
         .unwrap();
     for now in [500, 700] {
         let sent: Vec<_> = queue.due(at(now), RETRY).collect();

@@ -24,7 +24,7 @@ fn series(slot: u16, version: u64) -> Series {
         writer: WriterId::new(1),
         version,
         clock: 0,
-        body: Body::Void,
+        body: Body::Tombstone,
     }
 }
 

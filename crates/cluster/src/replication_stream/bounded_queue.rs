@@ -137,7 +137,7 @@ impl Queue {
 pub(super) fn memory_of(series: &Series) -> usize {
     let heap_words = match &series.body {
         Body::Counts { words, .. } if words.spilled() => words.len(),
-        Body::Counts { .. } | Body::Void => 0,
+        Body::Counts { .. } | Body::Tombstone => 0,
     };
     let heap_bytes = heap_words.saturating_mul(size_of::<u64>());
     size_of::<Item>().saturating_add(heap_bytes)

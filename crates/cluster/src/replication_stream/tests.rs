@@ -46,7 +46,7 @@ fn send(sender: &mut ReplicationSender, now: Nanos, from: &Store, to: &Store) ->
                 let taken = merge_series(to, now, &series);
                 assert_eq!(taken.refused, 0);
             }
-            Delivery::Copied(_) | Delivery::Final(_) | Delivery::Reported(_) => {
+            Delivery::ReplicaComplete(_) | Delivery::Final(_) | Delivery::Reported(_) => {
                 markers.push(delivery);
             }
         }
@@ -77,7 +77,7 @@ fn a_follower_gets_a_copy_and_later_changes() {
     assert!(charge(&owner, at(0), key_in(2, 1), 10));
     sender.handle_subscribe(&slots([1, 3]));
     let markers = send(&mut sender, at(1), &owner, &standby);
-    assert_eq!(markers, [Delivery::Copied(slots([1, 3]))]);
+    assert_eq!(markers, [Delivery::ReplicaComplete(slots([1, 3]))]);
     assert_eq!(used(&standby, at(1), key_in(1, 1)), 10);
     assert!(charge(&owner, at(2), key_in(1, 1), 5));
     assert!(charge(&owner, at(2), key_in(3, 7), 5));
@@ -102,7 +102,7 @@ fn a_copy_of_an_unheld_slot_is_not_announced() {
     node.close(&slots([1, 2]));
     sender.handle_subscribe(&slots([1, 2, 3]));
     let markers = send(&mut sender, at(1), &node, &standby);
-    assert_eq!(markers, [Delivery::Copied(slots([3]))]);
+    assert_eq!(markers, [Delivery::ReplicaComplete(slots([3]))]);
     assert_eq!(
         used(&standby, at(1), key_in(1, 1)),
         10,
@@ -111,7 +111,7 @@ fn a_copy_of_an_unheld_slot_is_not_announced() {
     node.open(&slots([1]));
     assert!(charge(&node, at(2), key_in(1, 1), 5));
     let markers = send(&mut sender, at(3), &node, &standby);
-    assert_eq!(markers, [Delivery::Copied(slots([1]))]);
+    assert_eq!(markers, [Delivery::ReplicaComplete(slots([1]))]);
     assert_eq!(used(&standby, at(3), key_in(1, 1)), 15);
     sender.handle_subscribe(&slots([3]));
     node.open(&slots([2]));
@@ -156,7 +156,7 @@ fn final_follows_all_counts() {
                     assert_eq!(used(&new_owner, at(410), key_in(1, 3)), 4, "sent to others");
                     seen += 1;
                 }
-                Delivery::Copied(_) | Delivery::Reported(_) => {}
+                Delivery::ReplicaComplete(_) | Delivery::Reported(_) => {}
             }
         }
         assert_eq!(seen, 1, "sent once");
@@ -195,7 +195,11 @@ fn queue_overflow_causes_a_full_copy() {
     assert_eq!(series, MAX_QUEUED);
     assert!((1..=1_000).contains(&copies));
     let markers = send(&mut sender, at(300), &owner, &standby);
-    assert!(markers.iter().all(|it| matches!(it, Delivery::Copied(_))));
+    assert!(
+        markers
+            .iter()
+            .all(|it| matches!(it, Delivery::ReplicaComplete(_)))
+    );
     assert_eq!(sender.behind(), (0, 0));
     for number in 0..keys {
         assert_eq!(used(&standby, at(300), key_of(number)), 1);

@@ -87,7 +87,7 @@ fn report(store: &Store, now: Nanos, check: &LoggedCheck<'_>, verdict: &Verdict)
                 store.correct_use(now, &UseCorrection { key, tenant, units });
             }
             let (slice, age) = (verdict.charged_slice, Nanos::ZERO);
-            (Some(check.request), Change::GiveBack { slice, age })
+            (Some(check.request), Change::Rollback { slice, age })
         }
         (Some(Ending::Failure), Counted::Requests) => {
             let is_repeat = |marker| !store.decide(now, &marker, Mode::Consume).is_allowed();

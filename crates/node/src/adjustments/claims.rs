@@ -17,7 +17,7 @@ use std::{
 
 use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_limit::{
-    ActionError, AlgorithmSpec, AmendedLimit, Amount, Attributes, Call, CheckRequest, Cost,
+    ActionError, AdjustedLimit, AlgorithmSpec, Amount, Attributes, Call, CheckRequest, Cost,
     Decider, Decision, Fallback, HashKey, Limit, LimitCheck, LimitSpec, Mode, Nanos, Receipt,
     SpecError, Subject,
 };
@@ -177,7 +177,7 @@ impl UnclaimedAction {
     pub(super) async fn claim_and_apply(
         self,
         actions: Arc<Actions>,
-    ) -> Result<Vec<AmendedLimit>, ActionError> {
+    ) -> Result<Vec<AdjustedLimit>, ActionError> {
         match actions
             .claims
             .claim(self.timing, &self.receipt, self.lifetime)

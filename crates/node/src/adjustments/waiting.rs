@@ -48,11 +48,11 @@ impl Outages {
     ) -> bool {
         let longest_wait = match (change, request.rule.algorithm) {
             // A permit has a number, so only one from before the failure can be missing.
-            (Change::GiveBack { age, .. }, Algorithm::Concurrency(_)) => MINORITY_TIMEOUT.min(*age),
-            (Change::GiveBack { .. } | Change::RefundOf { .. }, _) if self.is_member_absent() => {
+            (Change::Rollback { age, .. }, Algorithm::Concurrency(_)) => MINORITY_TIMEOUT.min(*age),
+            (Change::Rollback { .. } | Change::RefundOf { .. }, _) if self.is_member_absent() => {
                 MINORITY_TIMEOUT
             }
-            (Change::GiveBack { age, .. } | Change::RefundOf { age }, _) => {
+            (Change::Rollback { age, .. } | Change::RefundOf { age }, _) => {
                 (*age).clamp(SHORT_REFUND_WAIT, MINORITY_TIMEOUT)
             }
             (Change::Refund, _) if often_exceeds_usage(request) => return false,

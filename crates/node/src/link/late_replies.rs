@@ -227,7 +227,7 @@ impl Link {
     }
 }
 
-/// One rollback (`GiveBack`) for each limit that a check has charged. An [`CounterRequest`] is one limit's key, rule and cost. If
+/// One rollback (`Rollback`) for each limit that a check has charged. An [`CounterRequest`] is one limit's key, rule and cost. If
 /// an enforced (not shadow) limit refused the check, nothing was charged.
 fn rollbacks(
     requests: &[CounterRequest],
@@ -243,7 +243,7 @@ fn rollbacks(
     charged
         .map(|(request, verdict)| Adjustment {
             request: *request,
-            change: Change::GiveBack {
+            change: Change::Rollback {
                 slice: verdict.charged_slice,
                 age,
             },

@@ -14,7 +14,7 @@ use tollgate_cluster::{
 use tollgate_limit::Nanos;
 use tollgate_wire::{
     identity::BootId,
-    peer::{Amend, Request},
+    peer::{PeerAdjustment, Request},
 };
 use tracing::debug;
 
@@ -125,7 +125,7 @@ impl Link {
     /// Puts a queued adjustment on the wire. If the send queue is full, a later tick of the link resends it.
     pub(super) fn send_adjustment(&self, sequence: u64, adjustment: &Adjustment) {
         let queued = self.send_queue.put(|writer| {
-            let request = Request::Amend(Amend {
+            let request = Request::Adjust(PeerAdjustment {
                 sequence,
                 request: writer.peer_request(&adjustment.request)?,
                 change: adjustment.change,

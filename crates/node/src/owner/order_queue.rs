@@ -237,7 +237,7 @@ mod tests {
             writer: WriterId::new(1),
             version: 1,
             clock: 0,
-            body: Body::Void,
+            body: Body::Tombstone,
         };
         let (orders, series) = (OrderQueue::default(), vec![one; MAX_SERIES]);
         orders.push(Order::Report { number: 1, series });

@@ -84,7 +84,7 @@ impl AdjustmentHistory {
 /// The router, if the adjustment may undo a charge of this node that has not reached its owner.
 /// Credit is sent off first, so that the adjustment follows it.
 fn adopter_of(server: &PeerServer, adjustment: &Adjustment) -> Option<Arc<AdjustmentRouter>> {
-    let (Change::GiveBack { .. } | Change::RefundOf { .. }) = adjustment.change else {
+    let (Change::Rollback { .. } | Change::RefundOf { .. }) = adjustment.change else {
         return None;
     };
     let key = adjustment.request.key;

@@ -13,7 +13,7 @@ use tollgate_wire::{
     identity::Phase,
     limit_ids,
     peer::{
-        Amend, CheckHead, Hello, Inspection, MemberStatus, PeerRequest, Reply, Request,
+        CheckHead, Hello, Inspection, MemberStatus, PeerAdjustment, PeerRequest, Reply, Request,
         StateMessage, is_unknown_request, put_reply, read_peer_request, read_request, reset_notice,
         shape_number,
         sharing::{self, SharingRequest},
@@ -221,8 +221,8 @@ impl Stream {
             Request::Shape { number, rule } => {
                 self.shapes.define(number, Some(Shape { rule, limit }))?;
             }
-            Request::Amend(amend) => {
-                let reply = self.handle_adjustment(batch, &amend)?;
+            Request::Adjust(peer_adjustment) => {
+                let reply = self.handle_adjustment(batch, &peer_adjustment)?;
                 self.has_counted |= matches!(reply, Reply::Done);
                 write_reply(out, id, &reply)?;
             }
@@ -352,13 +352,17 @@ impl Stream {
         }
     }
 
-    /// Applies a refund, rollback or other later change to a counter. The wire calls such an adjustment `Amend`.
-    fn handle_adjustment(&self, batch: Batch<'_>, amend: &Amend) -> Result<Reply, RequestError> {
+    /// Applies a refund, rollback or other later change to a counter.
+    fn handle_adjustment(
+        &self,
+        batch: Batch<'_>,
+        peer_adjustment: &PeerAdjustment,
+    ) -> Result<Reply, RequestError> {
         let adjustment = Adjustment {
-            request: self.shapes.resolve(&amend.request)?,
-            change: amend.change,
+            request: self.shapes.resolve(&peer_adjustment.request)?,
+            change: peer_adjustment.change,
         };
-        let arrival = batch.arrival(amend.sequence);
+        let arrival = batch.arrival(peer_adjustment.sequence);
         // Adjustments are never relayed, so they always belong to the history of this stream's own caller.
         let history = &self.checks.peer_history().adjustments;
         Ok(history.apply_once(batch.server, arrival, &adjustment))

@@ -11,7 +11,7 @@ use tollgate_wire::{
     frame::{self, HEADER_LENGTH, MAX_PEER_FRAME, split},
     identity::Phase,
     peer::{
-        Amend, CheckHead, Hello, PeerRequest, Reply, Request, Route, Verdicts, put_check,
+        CheckHead, Hello, PeerAdjustment, PeerRequest, Reply, Request, Route, Verdicts, put_check,
         put_request, read_reply, read_verdict,
     },
     version::PEER,
@@ -271,7 +271,7 @@ fn routed_check(way: Route, number: u64, key: KeyHash) -> Vec<u8> {
 }
 
 fn adjustment(sequence: u64, key: KeyHash, change: Change) -> Vec<u8> {
-    request(&Request::Amend(Amend {
+    request(&Request::Adjust(PeerAdjustment {
         sequence,
         request: PeerRequest::new(0, key, Cost::ONE),
         change,
@@ -280,7 +280,7 @@ fn adjustment(sequence: u64, key: KeyHash, change: Change) -> Vec<u8> {
 
 fn rollback(sequence: u64, key: KeyHash, slice: u64) -> Vec<u8> {
     let age = Nanos::MAX;
-    adjustment(sequence, key, Change::GiveBack { slice, age })
+    adjustment(sequence, key, Change::Rollback { slice, age })
 }
 
 fn charge(sequence: u64, key: KeyHash) -> Vec<u8> {

@@ -120,10 +120,10 @@ impl Replay {
 
     /// The number of series that were read, including tombstones. Used receipts count by their size.
     pub(super) fn series_count(&self) -> usize {
-        // This store has counted nothing itself, so all its series are `foreign`, and its tombstones are `voids`.
+        // This store has counted nothing itself, so all its series are `foreign`, and its tombstones are `tombstones`.
         let stats = self.store.stats();
         let receipts = (self.store.receipt_memory().bytes as u64).div_ceil(BYTES_PER_SERIES);
-        usize::try_from(stats.foreign + stats.voids + receipts).unwrap_or(usize::MAX)
+        usize::try_from(stats.foreign + stats.tombstones + receipts).unwrap_or(usize::MAX)
     }
 
     /// Ages the counters by the time since the last record. Returns how far log time is ahead of `now`, which is this

@@ -414,7 +414,8 @@ impl LogSize {
 /// The number of items that a snapshot has to save.
 fn entry_count(store: &Store) -> usize {
     let stats = store.stats();
-    let (own_counts, counts_of_other_nodes, tombstones) = (stats.keys, stats.foreign, stats.voids);
+    let (own_counts, counts_of_other_nodes, tombstones) =
+        (stats.keys, stats.foreign, stats.tombstones);
     usize::try_from(own_counts + counts_of_other_nodes + tombstones).unwrap_or(0)
 }
 

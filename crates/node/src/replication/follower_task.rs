@@ -4,7 +4,7 @@
 //!
 //! | The follower | The source responds with |
 //! | --- | --- |
-//! | subscribes to slots | `Batch`es of their counters, `Copied` once the copy is complete, and then further changes |
+//! | subscribes to slots | `Batch`es of their counters, `ReplicaComplete` once the copy is complete, and then further changes |
 //! | asks for a handoff | their last changes and tokens, and then `Final` |
 //! | holds a [roll call](tollgate_cluster::SlotTokens) | the slots that it claims |
 //! | sends a *report* of counts that it made while the source was unreachable | `Reported`, an acknowledgement |
@@ -266,7 +266,7 @@ impl Receiver<'_> {
         }
     }
 
-    /// `Copied` and `Final` run the handoff state machine, which is slow. `turns.wait` lets the streams do that one
+    /// `ReplicaComplete` and `Final` run the handoff state machine, which is slow. `turns.wait` lets the streams do that one
     /// at a time, and lets checks run in between.
     async fn handle_delivery(&mut self, delivery: Delivery) {
         let (local, source) = (self.local, self.source);
@@ -277,7 +277,7 @@ impl Receiver<'_> {
                     .replicator
                     .merge(&local.store, local.clock.now(), series);
             }
-            Delivery::Copied(slots) => {
+            Delivery::ReplicaComplete(slots) => {
                 local.handoff.turns.wait().await;
                 local.handoff_event(|machine, now| machine.handle_copied(now, source, &slots));
             }

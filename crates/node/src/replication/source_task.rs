@@ -4,7 +4,7 @@
 //!
 //! | Order | Meaning | Deliveries |
 //! | --- | --- | --- |
-//! | `Subscribe` | The follower replicates these slots. | `Batch`es of counters, and `Copied` |
+//! | `Subscribe` | The follower replicates these slots. | `Batch`es of counters, and `ReplicaComplete` |
 //! | `Take` | The follower is the slots' new owner, and requests their handoff. | The last changes and tokens, then `Final` |
 //! | `Acked` | The follower has received `Final`. | |
 //! | `Offer` | The follower decides slots that this node now owns, and asks it to take them. | |
@@ -106,7 +106,7 @@ async fn write_deliveries(
                     let grant = stream.tokens.lock().take_grant(slots);
                     encode_tokens(grant.map(TokenDelivery::Grant), &mut bytes)?;
                 }
-                Delivery::Copied(_) | Delivery::Reported(_) => {}
+                Delivery::ReplicaComplete(_) | Delivery::Reported(_) => {}
             }
             let (version, ids) = if let Delivery::Batch(series) = &mut delivery {
                 prepare_series(series, protocol)

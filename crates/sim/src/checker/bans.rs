@@ -8,15 +8,17 @@ use tollgate_limit::{Nanos, Reason};
 use super::{
     crash::may_lose, key_history::KeyHistory, refusals::PROPAGATION, violation::Violation,
 };
-use crate::history::{Amend, Amended, Answer, Said};
+use crate::history::{Adjustment, AdjustmentKind, Answer, Response};
 
-const BANNED: Said = Said::Refused(Reason::Banned);
+const BANNED: Response = Response::Refused(Reason::Banned);
 
 /// Checks the answers of a key whose rule has a ban.
 pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
     let Some(ban) = key.rule.ban else { return };
-    let amends = key.amends.iter().copied();
-    let failures: Vec<&Amend> = amends.filter(|it| it.what == Amended::Failure).collect();
+    let adjustments = key.adjustments.iter().copied();
+    let failures: Vec<&Adjustment> = adjustments
+        .filter(|it| it.what == AdjustmentKind::Failure)
+        .collect();
     let banned = key
         .answers
         .iter()
@@ -48,7 +50,11 @@ pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
     }));
 }
 
-fn banned_early(key: &KeyHistory<'_>, failures: &[&Amend], refusal: &Answer) -> Option<Violation> {
+fn banned_early(
+    key: &KeyHistory<'_>,
+    failures: &[&Adjustment],
+    refusal: &Answer,
+) -> Option<Violation> {
     let before = failures.iter().filter(|it| it.asked <= refusal.latest());
     let failures: u64 = before
         .map(|it| 1 + u64::from(key.may_be_applied_twice(it)))
@@ -61,7 +67,7 @@ fn banned_early(key: &KeyHistory<'_>, failures: &[&Amend], refusal: &Answer) -> 
 }
 
 /// When enough failures were acknowledged, within one window and before any fault, to force a ban.
-fn due(key: &KeyHistory<'_>, failures: &[&Amend]) -> Option<Nanos> {
+fn due(key: &KeyHistory<'_>, failures: &[&Adjustment]) -> Option<Nanos> {
     let mut acknowledged: Vec<Nanos> = failures.iter().filter_map(|it| it.answered).collect();
     acknowledged.sort_unstable();
     let needed = usize::try_from(key.rule.capacity()).ok()?;

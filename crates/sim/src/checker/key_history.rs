@@ -8,7 +8,7 @@ use tollgate_limit::{Nanos, NodeId, Rule};
 
 use self::replication::is_unreplicated;
 use super::Evidence;
-use crate::history::{Amend, Amended, Answer, Copied, Fault, Held, History, Said};
+use crate::history::{Adjustment, AdjustmentKind, Answer, Copied, Fault, Held, History, Response};
 
 /// Within this time of a fault, all but one of the nodes that decide a key mark their responses degraded.
 const DETECTION: Nanos = Nanos::from_millis(2_000);
@@ -27,7 +27,7 @@ pub(super) struct KeyHistory<'a> {
     /// The answers that admitted units, sorted by [`Answer::latest`].
     pub(super) admissions: Vec<&'a Answer>,
     /// Sorted by arrival.
-    pub(super) amends: Vec<&'a Amend>,
+    pub(super) adjustments: Vec<&'a Adjustment>,
     pub(super) holds: Vec<&'a Held>,
     pub(super) copies: Vec<&'a Copied>,
     /// The checks for which [`is_unreplicated`] holds. Computed once, since every window needs them.
@@ -53,12 +53,17 @@ impl<'a> KeyHistory<'a> {
         let admissions = answers.iter().filter(|answer| answer.admitted() > 0);
         let mut admissions: Vec<_> = admissions.copied().collect();
         admissions.sort_by_key(|answer| answer.latest());
-        let amends = history.amends.iter().filter(|amend| amend.key == name);
-        let mut amends: Vec<_> = amends.collect();
-        amends.sort_by_key(|amend| amend.asked);
+        let adjustments = history
+            .adjustments
+            .iter()
+            .filter(|adjustment| adjustment.key == name);
+        let mut adjustments: Vec<_> = adjustments.collect();
+        adjustments.sort_by_key(|adjustment| adjustment.asked);
         let holds = history.holds.iter().filter(|held| held.key == name);
         let copies = history.copies.iter().filter(|copied| copied.key == name);
-        let rolled_back = answers.iter().filter(|it| it.attribution == Said::Given);
+        let rolled_back = answers
+            .iter()
+            .filter(|it| it.attribution == Response::Given);
         let mut key = Self {
             unreplicated: BTreeSet::new(),
             peak_arrivals: peak_arrivals(&answers),
@@ -71,7 +76,7 @@ impl<'a> KeyHistory<'a> {
             tolerance: evidence.tolerances.get(name).copied().unwrap_or(0),
             answers,
             admissions,
-            amends,
+            adjustments,
             holds: holds.collect(),
             copies: copies.collect(),
         };
@@ -118,26 +123,26 @@ impl<'a> KeyHistory<'a> {
     pub(super) fn refunded(&self, admissions: &[&Answer], from: Nanos, to: Nanos) -> u64 {
         let mut sum = 0_u64;
         let reset = self.reset_by(to);
-        for amend in self.amends.iter().take_while(|it| it.asked <= to) {
-            let Amended::Refund { units, of } = amend.what else {
+        for adjustment in self.adjustments.iter().take_while(|it| it.asked <= to) {
+            let AdjustmentKind::Refund { units, of } = adjustment.what else {
                 continue;
             };
             let counts = match of {
                 // A refund of a check outside the window removes nothing from it, unless the owner no longer has the
                 // charge. After a reset, for example, it may remove a later charge instead.
                 Some(check) => {
-                    let is_after = amend.answered.is_none_or(|at| at > from);
+                    let is_after = adjustment.answered.is_none_or(|at| at > from);
                     admissions.iter().any(|answer| answer.check == check)
                         || self.by_check.get(&check).is_some_and(|it| {
                             reset.is_some_and(|reset| it.earliest() <= reset)
-                                || (is_after && self.may_be_unknown(it, amend.answered))
+                                || (is_after && self.may_be_unknown(it, adjustment.answered))
                         })
                 }
-                None => amend.answered.is_none_or(|at| at > from),
+                None => adjustment.answered.is_none_or(|at| at > from),
             };
             if counts {
                 sum = sum.saturating_add(units);
-                if self.may_be_applied_twice(amend) {
+                if self.may_be_applied_twice(adjustment) {
                     sum = sum.saturating_add(units);
                 }
             }
@@ -150,12 +155,13 @@ impl<'a> KeyHistory<'a> {
 
     /// Whether an owner may have applied an adjustment and lost the acknowledgement, and the entry node then lost that
     /// owner. Only then does it send the adjustment under a new number, which defeats deduplication.
-    pub(super) fn may_be_applied_twice(&self, amend: &Amend) -> bool {
-        let Some(recovered) = self.recovery_from_loss(amend.asked) else {
+    pub(super) fn may_be_applied_twice(&self, adjustment: &Adjustment) -> bool {
+        let Some(recovered) = self.recovery_from_loss(adjustment.asked) else {
             return false;
         };
         self.evidence.pending.iter().any(|pending| {
-            pending.asked == amend.asked && self.lost_owner(&pending.entry, amend.asked, recovered)
+            pending.asked == adjustment.asked
+                && self.lost_owner(&pending.entry, adjustment.asked, recovered)
         })
     }
 
@@ -223,12 +229,12 @@ impl<'a> KeyHistory<'a> {
     /// The instant up to which resets requested by `to` may have erased charges.
     pub(super) fn reset_by(&self, to: Nanos) -> Option<Nanos> {
         let resets = self
-            .amends
+            .adjustments
             .iter()
-            .filter(|amend| amend.what == Amended::Reset);
-        let requested = resets.filter(|amend| amend.asked <= to);
+            .filter(|adjustment| adjustment.what == AdjustmentKind::Reset);
+        let requested = resets.filter(|adjustment| adjustment.asked <= to);
         requested
-            .map(|amend| amend.answered.unwrap_or(Nanos::MAX))
+            .map(|adjustment| adjustment.answered.unwrap_or(Nanos::MAX))
             .max()
     }
 }

@@ -7,7 +7,7 @@ use tollgate_cluster::PROVISIONAL_CHARGE_TTL;
 use tollgate_limit::{Algorithm, Alignment, Nanos, Reason};
 
 use super::{key_history::KeyHistory, violation::Violation};
-use crate::history::{Amended, Answer, Said};
+use crate::history::{AdjustmentKind, Answer, Response};
 
 /// The time within which a refund or reset takes effect on every node, and a cached refusal expires.
 pub(super) const PROPAGATION: Nanos = Nanos::from_millis(1_000);
@@ -23,7 +23,7 @@ pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
     // Charges on credit arrive late, and so expire late.
     let capacity = key.rule.open_capacity().saturating_sub(key.tolerance);
     for answer in &key.answers {
-        let Said::Refused(Reason::LimitExceeded | Reason::QueueFull | Reason::SetAside) =
+        let Response::Refused(Reason::LimitExceeded | Reason::QueueFull | Reason::SetAside) =
             answer.attribution
         else {
             continue;
@@ -84,20 +84,20 @@ fn charged_before<'a>(
     refused: &'a Answer,
 ) -> impl Iterator<Item = &'a Answer> {
     let up_to = refused.latest();
-    let reset = key.amends.iter().filter(|amend| {
-        let effective = amend.answered.map(|at| at.saturating_add(PROPAGATION));
-        amend.what == Amended::Reset && effective.is_some_and(|at| at <= refused.asked)
+    let reset = key.adjustments.iter().filter(|adjustment| {
+        let effective = adjustment.answered.map(|at| at.saturating_add(PROPAGATION));
+        adjustment.what == AdjustmentKind::Reset && effective.is_some_and(|at| at <= refused.asked)
     });
-    let reset = reset.map(|amend| amend.asked).max();
+    let reset = reset.map(|adjustment| adjustment.asked).max();
     let charged = move |answer: &&Answer| {
         let charged = match answer.attribution {
-            Said::Admitted => answer.admitted() > 0,
-            Said::Nothing => true,
-            Said::Given => {
+            Response::Admitted => answer.admitted() > 0,
+            Response::Nothing => true,
+            Response::Given => {
                 let rolled_back = answer.latest().saturating_add(ROLLBACK_TIME);
                 rolled_back >= refused.earliest()
             }
-            Said::Refused(_) | Said::Peeked => false,
+            Response::Refused(_) | Response::Peeked => false,
         };
         charged && answer.earliest() <= up_to && reset.is_none_or(|reset| answer.latest() >= reset)
     };
@@ -107,15 +107,15 @@ fn charged_before<'a>(
 /// The units of `charged` whose refund must have taken effect before the refusal.
 fn certainly_refunded(key: &KeyHistory<'_>, refused: &Answer, charged: &[&Answer]) -> u64 {
     let mut refunded = 0_u64;
-    for amend in &key.amends {
-        let Amended::Refund {
+    for adjustment in &key.adjustments {
+        let AdjustmentKind::Refund {
             units,
             of: Some(check),
-        } = amend.what
+        } = adjustment.what
         else {
             continue;
         };
-        let effective = amend.answered.map(|at| at.saturating_add(PROPAGATION));
+        let effective = adjustment.answered.map(|at| at.saturating_add(PROPAGATION));
         let effective = effective.is_some_and(|at| at <= refused.asked);
         if effective && charged.iter().any(|answer| answer.check == check) {
             refunded = refunded.saturating_add(units);

@@ -6,14 +6,17 @@ use tollgate_limit::{Algorithm, DecidedBy, Nanos};
 use tollgate_wire::identity::BootId;
 
 use super::{crash::crash, key_history::KeyHistory, violation::Violation};
-use crate::history::{Amended, Answer, Fault, Said};
+use crate::history::{AdjustmentKind, Answer, Fault, Response};
 
 /// Checks a key's final count, if the history has one.
 pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
     let Some(end) = key.history.ends.iter().find(|end| end.key == key.name) else {
         return;
     };
-    let reset = key.amends.iter().any(|amend| amend.what == Amended::Reset);
+    let reset = key
+        .adjustments
+        .iter()
+        .any(|adjustment| adjustment.what == AdjustmentKind::Reset);
     let admitted = key.admissions.iter().map(|it| it.admitted());
     let admitted = admitted.fold(0_u64, u64::saturating_add);
     let (least_refunded, most_refunded) = refunded(key);
@@ -46,8 +49,8 @@ pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
 /// The least and the most admitted units that refunds and rollbacks may have removed.
 fn refunded(key: &KeyHistory<'_>) -> (u64, u64) {
     let (mut least_refunded, mut most_refunded) = (0_u64, 0_u64);
-    for amend in &key.amends {
-        let Amended::Refund { units, of } = amend.what else {
+    for adjustment in &key.adjustments {
+        let AdjustmentKind::Refund { units, of } = adjustment.what else {
             continue;
         };
         let named = of.map(|check| key.admissions.iter().find(|it| it.check == check));
@@ -55,17 +58,17 @@ fn refunded(key: &KeyHistory<'_>) -> (u64, u64) {
             continue;
         }
         most_refunded = most_refunded.saturating_add(units);
-        if key.may_be_applied_twice(amend) {
+        if key.may_be_applied_twice(adjustment) {
             most_refunded = most_refunded.saturating_add(units);
         }
         // A refund may remove less than its units if it names no check (the counter may hold less), if a later crash
         // loses it, or if two concurrent owners remove the same units.
         // It may also overtake a charge on credit.
         let kept = named.flatten().is_some_and(|it| it.by != DecidedBy::Cached)
-            && !may_be_lost(key, amend.asked)
-            && amend
+            && !may_be_lost(key, adjustment.asked)
+            && adjustment
                 .answered
-                .is_some_and(|answered| key.owners_within(amend.asked, answered) < 2);
+                .is_some_and(|answered| key.owners_within(adjustment.asked, answered) < 2);
         if kept {
             least_refunded = least_refunded.saturating_add(units);
         }
@@ -73,7 +76,7 @@ fn refunded(key: &KeyHistory<'_>) -> (u64, u64) {
     let rollbacks = key
         .answers
         .iter()
-        .filter(|it| it.attribution == Said::Given);
+        .filter(|it| it.attribution == Response::Given);
     // No client sees whether a rollback was acknowledged, so any lost message may have caused a repeat.
     let rollbacks = rollbacks.filter(|answer| key.recovery_from_loss(answer.asked).is_some());
     let late = key.history.rollbacks.iter();
@@ -96,14 +99,17 @@ fn bucket_residue(key: &KeyHistory<'_>) -> u64 {
         return 0;
     }
     let by_standby = || key.answers.iter().filter(|it| it.by == DecidedBy::Standby);
-    let rollbacks = by_standby().filter(|it| it.attribution == Said::Given);
+    let rollbacks = by_standby().filter(|it| it.attribution == Response::Given);
     let rollbacks = rollbacks.fold(1_u64, |sum, it| sum.saturating_add(it.cost));
-    let refunded = key.amends.iter().filter_map(|amend| match amend.what {
-        Amended::Refund { units, of } => {
-            by_standby().any(|it| Some(it.check) == of).then_some(units)
-        }
-        Amended::Reset | Amended::Failure => None,
-    });
+    let refunded = key
+        .adjustments
+        .iter()
+        .filter_map(|adjustment| match adjustment.what {
+            AdjustmentKind::Refund { units, of } => {
+                by_standby().any(|it| Some(it.check) == of).then_some(units)
+            }
+            AdjustmentKind::Reset | AdjustmentKind::Failure => None,
+        });
     refunded.fold(rollbacks, u64::saturating_add)
 }
 
@@ -172,9 +178,11 @@ fn unknown(key: &KeyHistory<'_>) -> u64 {
     let is_in_flight = |answer: &Answer| {
         let timeout = answer.asked.saturating_add(SHORTEST_TIMEOUT);
         let charges = match answer.attribution {
-            Said::Admitted | Said::Refused(_) => answer.answered.is_none_or(|at| at >= timeout),
-            Said::Given | Said::Nothing => true,
-            Said::Peeked => false,
+            Response::Admitted | Response::Refused(_) => {
+                answer.answered.is_none_or(|at| at >= timeout)
+            }
+            Response::Given | Response::Nothing => true,
+            Response::Peeked => false,
         };
         let twice = key.history.terms.deadline;
         let twice = twice.saturating_add(twice);

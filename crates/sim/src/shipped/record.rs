@@ -5,7 +5,7 @@ use tollgate_wire::identity::BootId;
 
 use crate::{
     checker::{Evidence, PendingAdjustment, Removal},
-    history::{Amend, Amended, Answer, History, Rollback, Said},
+    history::{Adjustment, AdjustmentKind, Answer, History, Response, Rollback},
     load::{Answered, FollowUp, LoadSpec},
     rig::Rig,
 };
@@ -35,15 +35,15 @@ pub(super) fn write(history: &mut History, spec: &LoadSpec, responses: &[Answere
             if let Some(sent) = response.follow_up {
                 let what = match sent.request {
                     FollowUp::Refund | FollowUp::Release | FollowUp::Report(Ending::Success) => {
-                        Amended::Refund {
+                        AdjustmentKind::Refund {
                             units: response.cost,
                             of: Some(check),
                         }
                     }
-                    FollowUp::Report(Ending::Failure) => Amended::Failure,
-                    FollowUp::Reset => Amended::Reset,
+                    FollowUp::Report(Ending::Failure) => AdjustmentKind::Failure,
+                    FollowUp::Reset => AdjustmentKind::Reset,
                 };
-                history.amends.push(Amend {
+                history.adjustments.push(Adjustment {
                     key: key.clone(),
                     what,
                     asked: sent.asked.into(),
@@ -64,7 +64,9 @@ fn answer(
     decision: Option<&LimitCheck>,
 ) -> Option<Answer> {
     let entry = NodeId::new(&response.entry.name())?;
-    let attribution = decision.map_or(Said::Nothing, |decision| outcome(response, mode, decision));
+    let attribution = decision.map_or(Response::Nothing, |decision| {
+        outcome(response, mode, decision)
+    });
     Some(Answer {
         check,
         key,
@@ -81,12 +83,12 @@ fn answer(
     })
 }
 
-fn outcome(response: &Answered, mode: Mode, decision: &LimitCheck) -> Said {
+fn outcome(response: &Answered, mode: Mode, decision: &LimitCheck) -> Response {
     match decision.verdict.outcome {
-        Outcome::Refuse(reason) => Said::Refused(reason),
-        Outcome::Allow if mode == Mode::Peek => Said::Peeked,
-        Outcome::Allow if response.is_admitted() => Said::Admitted,
-        Outcome::Allow => Said::Given,
+        Outcome::Refuse(reason) => Response::Refused(reason),
+        Outcome::Allow if mode == Mode::Peek => Response::Peeked,
+        Outcome::Allow if response.is_admitted() => Response::Admitted,
+        Outcome::Allow => Response::Given,
     }
 }
 

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 use tollgate_limit::{
-    Action, ActionError, ActualCosts, AlgorithmSpec, AmendedLimit, Attributes, Call, CheckRequest,
+    Action, ActionError, ActualCosts, AdjustedLimit, AlgorithmSpec, Attributes, Call, CheckRequest,
     Cost, Decision, KeyHash, Mode, Nanos, Receipt, Rule, Subject, Verdict,
 };
 use tollgate_node::{CounterUnreachable, Node};
@@ -56,7 +56,7 @@ pub(crate) async fn acquire(node: &Arc<Node>, values: Values<'_>) -> Decision {
     checked.unwrap().resolve().await
 }
 
-pub(crate) type ActionResult = Result<Vec<AmendedLimit>, ActionError>;
+pub(crate) type ActionResult = Result<Vec<AdjustedLimit>, ActionError>;
 
 pub(crate) async fn act(node: &Arc<Node>, receipt: &Receipt, action: Action) -> ActionResult {
     node.act(node.now(), receipt.clone(), action).await

@@ -14,7 +14,8 @@ use tollgate_limit::{
 use tollgate_wire::identity::BootId;
 
 use tollgate_sim::history::{
-    Amend, Amended, Answer, Copied, End, Fault, Held, History, MemberChange, Said, Terms,
+    Adjustment, AdjustmentKind, Answer, Copied, End, Fault, Held, History, MemberChange, Response,
+    Terms,
 };
 use tollgate_sim::{Evidence, PendingAdjustment, Removal, Violation, check_with};
 
@@ -73,7 +74,7 @@ impl Builder {
             asked: at(millis - 1),
             answered: Some(at(millis + 1)),
             decided: Some(at(millis)),
-            attribution: Said::Admitted,
+            attribution: Response::Admitted,
             by: DecidedBy::Owner,
             node: node(decider),
             boot: BootId(decider),
@@ -88,7 +89,7 @@ impl Builder {
 
     fn refuse(self, millis: u64, cost: u64) -> Self {
         self.admit(millis, cost)
-            .but(|answer| answer.attribution = Said::Refused(Reason::LimitExceeded))
+            .but(|answer| answer.attribution = Response::Refused(Reason::LimitExceeded))
     }
 
     fn but(mut self, change: impl FnOnce(&mut Answer)) -> Self {
@@ -96,8 +97,8 @@ impl Builder {
         self
     }
 
-    fn amend(mut self, what: Amended, asked: u64, answered: u64) -> Self {
-        self.0.amends.push(Amend {
+    fn adjustment(mut self, what: AdjustmentKind, asked: u64, answered: u64) -> Self {
+        self.0.adjustments.push(Adjustment {
             key: "k".into(),
             what,
             asked: at(asked),
@@ -124,11 +125,11 @@ impl Builder {
     }
 
     fn refund(self, of: u64, units: u64, asked: u64) -> Self {
-        let what = Amended::Refund {
+        let what = AdjustmentKind::Refund {
             units,
             of: Some(of),
         };
-        self.amend(what, asked, asked + 1)
+        self.adjustment(what, asked, asked + 1)
     }
 
     fn fault(mut self, fault: Fault) -> Self {
@@ -290,11 +291,11 @@ fn refunded_and_reset_units_do_not_count() {
         .admit(3_000, 2)
         .violates(too_many);
     history()
-        .amend(Amended::Reset, 2_000, 2_010)
+        .adjustment(AdjustmentKind::Reset, 2_000, 2_010)
         .admit(3_000, 3)
         .passes();
     history()
-        .amend(Amended::Reset, 2_000, 2_010)
+        .adjustment(AdjustmentKind::Reset, 2_000, 2_010)
         .admit(3_000, 3)
         .admit(4_000, 1)
         .violates(too_many);
@@ -431,7 +432,7 @@ fn a_check_that_fits_is_never_refused() {
     let soft = || Builder::of(slices(3, 1_000)).admit(1_000, 3);
     soft().refuse(2_099, 1).passes();
     soft().refuse(2_101, 1).violates(refused);
-    let rolled_back = |it: &mut Answer| it.attribution = Said::Given;
+    let rolled_back = |it: &mut Answer| it.attribution = Response::Given;
     history()
         .admit(1_001, 1)
         .but(rolled_back)
@@ -498,7 +499,7 @@ fn a_refund_takes_effect_within_a_second() {
     let reset = || {
         Builder::of(log(3, 60_000))
             .admit(1_000, 3)
-            .amend(Amended::Reset, 2_000, 2_001)
+            .adjustment(AdjustmentKind::Reset, 2_000, 2_001)
     };
     reset().refuse(3_001, 2).passes();
     reset().refuse(3_002, 2).violates(refused);
@@ -566,7 +567,7 @@ fn the_final_count_equals_the_admitted_units() {
         .refund(0, 4, 12_000)
         .end(1)
         .violates(lost);
-    let rolled_back = |it: &mut Answer| it.attribution = Said::Given;
+    let rolled_back = |it: &mut Answer| it.attribution = Response::Given;
     unacknowledged(history())
         .admit(12_000, 1)
         .but(rolled_back)
@@ -601,7 +602,7 @@ fn the_final_count_may_lack_crash_losses_and_include_unanswered_checks() {
         .end(0)
         .passes();
     crash(reported(history())).end(25).violates(lost);
-    let nothing = |it: &mut Answer| it.attribution = Said::Nothing;
+    let nothing = |it: &mut Answer| it.attribution = Response::Nothing;
     crash(history())
         .admit(10_990, 5)
         .but(nothing)

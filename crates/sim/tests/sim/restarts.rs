@@ -174,7 +174,10 @@ fn size(rig: &Rig) -> Size {
         assert_eq!(stats.evicted + stats.evicted_at_limit + stats.refused, 0);
     }
     Size {
-        cells: stats.iter().map(|it| it.keys + it.foreign + it.voids).sum(),
+        cells: stats
+            .iter()
+            .map(|it| it.keys + it.foreign + it.tombstones)
+            .sum(),
         memory: stats.iter().map(|it| it.bytes).sum(),
         disk: 0,
     }

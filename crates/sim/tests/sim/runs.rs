@@ -3,7 +3,7 @@
 use tollgate_limit::{DecidedBy, Nanos, Reason};
 use tollgate_sim::{
     Report,
-    history::{History, Said},
+    history::{History, Response},
     shipped::{self, Profile},
 };
 
@@ -23,7 +23,7 @@ fn a_healthy_cluster_is_exact() {
     // The workload reaches the limits; otherwise the checker would have nothing to judge.
     let refuses = |limit: &str, reason: Reason| {
         let mut answers = history.answers.iter();
-        answers.any(|it| it.key.starts_with(limit) && it.attribution == Said::Refused(reason))
+        answers.any(|it| it.key.starts_with(limit) && it.attribution == Response::Refused(reason))
     };
     for limit in [
         "lasting/", "quick", "hard", "soft", "log/", "fixed", "token", "permit",

@@ -46,7 +46,7 @@ pub(super) fn apply(
     let request = &prepare(shard, now, request);
     match change {
         // This store made the charge, and `slice` is the position that the check reported.
-        Change::GiveBack { slice, age } => {
+        Change::Rollback { slice, age } => {
             let position = is_position_valid(shard, now, request, age).then_some(slice);
             refund(shard, clock, request, position, age)
         }
@@ -105,7 +105,7 @@ pub(super) fn refund_if_charged(
     let drained = match (request.rule.algorithm, refund) {
         (Algorithm::Concurrency(_), _) => return apply(shard, now, request, refund, NO_PERMIT),
         // The position is the start of the charge's window, which has ended.
-        (Algorithm::FixedWindow(params), Change::GiveBack { slice, .. })
+        (Algorithm::FixedWindow(params), Change::Rollback { slice, .. })
             if slice < params.window_at(shard.clock(now).to_unix(now)).0.as_nanos() =>
         {
             u128::MAX
@@ -127,7 +127,7 @@ pub(super) fn refund_if_charged(
 fn drained_since_charge(rule: &Rule, refund: Change) -> u128 {
     let (
         Algorithm::TokenBucket(_) | Algorithm::LeakyBucket(_),
-        Change::RefundOf { age } | Change::GiveBack { age, .. },
+        Change::RefundOf { age } | Change::Rollback { age, .. },
     ) = (rule.algorithm, refund)
     else {
         return 0;
@@ -154,7 +154,7 @@ pub(super) fn refund_local(
     if id.identity.is_bucket() {
         let local = Cost::new(before).map_or(request.cost, |local| local.min(request.cost));
         // A refund by position needs the whole cost, from which it subtracts what has drained.
-        let has_position = matches!(refund, Change::GiveBack { .. });
+        let has_position = matches!(refund, Change::Rollback { .. });
         let cost = if has_position { request.cost } else { local };
         if !apply(
             shard,

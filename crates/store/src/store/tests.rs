@@ -159,7 +159,7 @@ pub(super) fn every_algorithm(limit: u64, milliseconds: u64) -> Vec<Algorithm> {
 /// Refunds a charge of unknown age from its slice.
 pub(super) const fn refund_at(slice: u64) -> Change {
     let age = Nanos::MAX;
-    Change::GiveBack { slice, age }
+    Change::Rollback { slice, age }
 }
 
 pub(super) const fn is_bucket(algorithm: &Algorithm) -> bool {

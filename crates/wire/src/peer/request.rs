@@ -32,7 +32,7 @@ pub struct Hello {
 
 /// An adjustment of a counter, applied once however often it is resent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Amend {
+pub struct PeerAdjustment {
     /// Counts up without gaps on each link. The owner deduplicates by it.
     pub sequence: u64,
     /// Key, rule and cost.
@@ -41,9 +41,9 @@ pub struct Amend {
     pub change: Change,
 }
 
-/// The wire form of an [`Amend`].
+/// The wire form of an [`PeerAdjustment`].
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct RawAmend {
+struct RawAdjustment {
     sequence: u64,
     request: PeerRequest,
     change: RawChange,
@@ -52,7 +52,7 @@ struct RawAmend {
 /// The wire form of a [`Change`]. Only append variants.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 enum RawChange {
-    GiveBack { slice: u64, age_nanos: u64 },
+    Rollback { slice: u64, age_nanos: u64 },
     Refund,
     Charge,
     Failure,
@@ -60,13 +60,13 @@ enum RawChange {
     RefundOf { age_nanos: u64 },
 }
 
-impl From<&Amend> for RawAmend {
-    fn from(amend: &Amend) -> Self {
+impl From<&PeerAdjustment> for RawAdjustment {
+    fn from(adjustment: &PeerAdjustment) -> Self {
         Self {
-            sequence: amend.sequence,
-            request: amend.request,
-            change: match amend.change {
-                Change::GiveBack { slice, age } => RawChange::GiveBack {
+            sequence: adjustment.sequence,
+            request: adjustment.request,
+            change: match adjustment.change {
+                Change::Rollback { slice, age } => RawChange::Rollback {
                     slice,
                     age_nanos: age.as_nanos(),
                 },
@@ -82,13 +82,13 @@ impl From<&Amend> for RawAmend {
     }
 }
 
-impl From<RawAmend> for Amend {
-    fn from(raw: RawAmend) -> Self {
+impl From<RawAdjustment> for PeerAdjustment {
+    fn from(raw: RawAdjustment) -> Self {
         Self {
             sequence: raw.sequence,
             request: raw.request,
             change: match raw.change {
-                RawChange::GiveBack { slice, age_nanos } => Change::GiveBack {
+                RawChange::Rollback { slice, age_nanos } => Change::Rollback {
                     slice,
                     age: Nanos::new(age_nanos),
                 },
@@ -119,7 +119,7 @@ pub enum Request {
     /// A check; [`read_peer_request`] takes its requests off the rest of the body.
     Check(CheckHead),
     /// Adjusts a counter.
-    Amend(Amend),
+    Adjust(PeerAdjustment),
     /// Reads a counter. The request's cost is ignored.
     Read(PeerRequest),
     /// Checks that the peer is alive.
@@ -157,7 +157,7 @@ enum RawRequest<'a> {
         mode: RawMode,
         requests: u8,
     },
-    Amend(RawAmend),
+    Adjust(RawAdjustment),
     Read(PeerRequest),
     Ping,
     StandbyCheck {
@@ -219,7 +219,7 @@ pub fn put_request(body: &mut Vec<u8>, request: &Request) -> Result<(), CodecErr
             rule: rule.into(),
         },
         Request::Check(head) => raw_check(head),
-        Request::Amend(amend) => RawRequest::Amend(amend.into()),
+        Request::Adjust(adjustment) => RawRequest::Adjust(adjustment.into()),
         Request::Read(request) => RawRequest::Read(*request),
         Request::Ping => RawRequest::Ping,
         Request::Follow => RawRequest::Follow,
@@ -325,7 +325,7 @@ pub fn read_request(body: &mut &[u8]) -> Result<Request, CodecError> {
             let way = Route::Relayed { boot, link, number };
             return check_head((budget_micros, mode, requests), way);
         }
-        RawRequest::Amend(amend) => Request::Amend(amend.into()),
+        RawRequest::Adjust(adjustment) => Request::Adjust(adjustment.into()),
         RawRequest::Read(request) => Request::Read(request),
         RawRequest::Ping => Request::Ping,
         RawRequest::Follow => Request::Follow,

@@ -48,7 +48,7 @@ pub fn size_of(series: &Series) -> usize {
     };
     let words = match &series.body {
         Body::Counts { words, .. } => words.iter().copied().map(size_of_word).sum(),
-        Body::Void => 0,
+        Body::Tombstone => 0,
     };
     [MAX_COUNTER_BYTES, MAX_HEADER_BYTES, zone, words]
         .into_iter()
@@ -150,7 +150,7 @@ fn put_series(out: &mut Vec<u8>, series: &Series) -> Result<(), CodecError> {
         put_u64(out, number);
     }
     match &series.body {
-        Body::Void => out.push(VOID),
+        Body::Tombstone => out.push(VOID),
         Body::Counts { words, .. } if words.len() > MAX_WORDS => return Err(CodecError::TooLarge),
         Body::Counts {
             seen,
@@ -179,7 +179,7 @@ fn read_series(
         return Err(CodecError::Malformed);
     }
     let body = match u8::try_from(codec::take::<u32>(bytes)?) {
-        Ok(VOID) => Body::Void,
+        Ok(VOID) => Body::Tombstone,
         Ok(COUNTS) => Body::Counts {
             seen: take_u64(bytes)?,
             latest: Nanos::new(take_u64(bytes)?),
@@ -197,7 +197,7 @@ fn read_series(
     });
     match batch.last_mut().map(|series| &mut series.body) {
         Some(Body::Counts { words, .. }) => read_words(bytes, words),
-        Some(Body::Void) | None => Ok(()),
+        Some(Body::Tombstone) | None => Ok(()),
     }
 }
 

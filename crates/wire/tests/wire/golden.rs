@@ -22,8 +22,8 @@ use tollgate_wire::{
 };
 
 use crate::samples::{
-    CHANGES, algorithms, allowed, amend, attribution, hex, identity, peer_request, refused,
-    rule_on_all_terms, switches, unhex,
+    CHANGES, algorithms, allowed, attribution, hex, identity, peer_adjustment, peer_request,
+    refused, rule_on_all_terms, switches, unhex,
 };
 
 const ASK: &str = "03 fd0807060504030201 fd1817161514131211 07";
@@ -191,7 +191,7 @@ fn changes_of_counters() {
     ];
     for (change, golden) in CHANGES.into_iter().zip(golden) {
         request(
-            &Request::Amend(amend(change)),
+            &Request::Adjust(peer_adjustment(change)),
             &format!("03 fb2c01 {ASK} {golden}"),
         );
     }

@@ -21,9 +21,9 @@ use tollgate_wire::{
 };
 
 use crate::samples::{
-    CHANGES, algorithms, allowed, amend, attribution, decision, deliveries, fault, identity,
-    inline_calendar_check, inline_check, orders, peer_request, policy_check, refused,
-    rule_on_all_terms, switches, unhex,
+    CHANGES, algorithms, allowed, attribution, decision, deliveries, fault, identity,
+    inline_calendar_check, inline_check, orders, peer_adjustment, peer_request, policy_check,
+    refused, rule_on_all_terms, switches, unhex,
 };
 
 /// A decoder may allocate this much per input byte, plus a fixed amount.
@@ -61,8 +61,8 @@ fn bodies() -> Vec<Vec<u8>> {
         let shape = Request::Shape { number: 1, rule };
         body(&|out| put_request(out, &shape))
     });
-    let amends =
-        CHANGES.map(|change| body(&|out| put_request(out, &Request::Amend(amend(change)))));
+    let adjustments = CHANGES
+        .map(|change| body(&|out| put_request(out, &Request::Adjust(peer_adjustment(change)))));
     let rest = vec![
         body(&|out| put_request(out, &Request::Read(peer_request()))),
         body(&|out| put_request(out, &Request::Switches(switches()))),
@@ -87,7 +87,7 @@ fn bodies() -> Vec<Vec<u8>> {
         .iter()
         .map(|delivery| body(&|out| put_delivery(out, delivery)));
     let told = orders.chain(deliveries);
-    shapes.chain(amends).chain(rest).chain(told).collect()
+    shapes.chain(adjustments).chain(rest).chain(told).collect()
 }
 
 fn relayed() -> CheckHead {
@@ -183,7 +183,7 @@ fn a_prefix_of_a_message_is_refused() {
     for length in 0..answer.len() {
         assert_eq!(read_answer(&answer[..length]).map(drop), malformed);
     }
-    let requests = CHANGES.map(|change| Request::Amend(amend(change)));
+    let requests = CHANGES.map(|change| Request::Adjust(peer_adjustment(change)));
     let rule = rule_on_all_terms();
     for sent in requests
         .into_iter()

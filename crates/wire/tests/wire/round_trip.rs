@@ -22,9 +22,9 @@ use tollgate_wire::{
     decode_gossip, encode_gossip, frame,
     identity::{BootId, Identity, MAX_TAIL, Phase},
     peer::{
-        Amend, Attribution, CheckHead, Hello, PeerRequest, Register, Reply, Request, Route,
-        Switches, put_check, put_reply, put_request, put_verdicts, read_peer_request, read_reply,
-        read_request, read_verdict,
+        Attribution, CheckHead, Hello, PeerAdjustment, PeerRequest, Register, Reply, Request,
+        Route, Switches, put_check, put_reply, put_request, put_verdicts, read_peer_request,
+        read_reply, read_request, read_verdict,
     },
     receipt::{self, Contents},
 };
@@ -95,7 +95,7 @@ prop_compose! {
 
 fn change() -> impl Strategy<Value = Change> {
     prop_oneof![
-        any::<(u64, u64)>().prop_map(|(slice, age)| Change::GiveBack {
+        any::<(u64, u64)>().prop_map(|(slice, age)| Change::Rollback {
             slice,
             age: Nanos::new(age)
         }),
@@ -157,7 +157,7 @@ fn request() -> impl Strategy<Value = Request> {
         ),
         (any::<u16>(), rule()).prop_map(|(number, rule)| Request::Shape { number, rule }),
         (peer_request(), any::<u64>(), change()).prop_map(|(request, sequence, change)| {
-            Request::Amend(Amend {
+            Request::Adjust(PeerAdjustment {
                 sequence,
                 request,
                 change,

@@ -12,7 +12,7 @@ use tollgate_limit::{
 use tollgate_wire::{
     client::{Check, Fault, FaultKind, InlineAlgorithm, InlineLimit, Pairs, Subject},
     identity::{BootId, Identity, Phase},
-    peer::{Amend, Attribution, PeerRequest, Register, Switches},
+    peer::{Attribution, PeerAdjustment, PeerRequest, Register, Switches},
     replica::{Delivery, Order},
 };
 
@@ -34,8 +34,8 @@ pub(crate) fn peer_request() -> PeerRequest {
     PeerRequest::new(3, key(), Cost::new(7).unwrap())
 }
 
-pub(crate) fn amend(change: Change) -> Amend {
-    Amend {
+pub(crate) fn peer_adjustment(change: Change) -> PeerAdjustment {
+    PeerAdjustment {
         sequence: 300,
         request: peer_request(),
         change,
@@ -44,7 +44,7 @@ pub(crate) fn amend(change: Change) -> Amend {
 
 /// Every kind of adjustment.
 pub(crate) const CHANGES: [Change; 6] = [
-    Change::GiveBack {
+    Change::Rollback {
         slice: 70_000,
         age: Nanos::new(300),
     },
@@ -176,14 +176,14 @@ pub(crate) fn series() -> Vec<Series> {
         },
     };
     let [sliding, _, _, calendar, ..] = algorithms();
-    let void = Series {
-        body: Body::Void,
+    let tombstone = Series {
+        body: Body::Tombstone,
         ..counts(CounterKind::Charges(sliding), &[])
     };
     vec![
         counts(CounterKind::Charges(sliding), &[1, 2, u64::MAX]),
         counts(CounterKind::Failures(calendar), &[]),
-        void,
+        tombstone,
         counts(CounterKind::Ban, &[7]),
     ]
 }
@@ -202,7 +202,7 @@ pub(crate) fn orders() -> Vec<Order> {
 pub(crate) fn deliveries() -> Vec<Delivery> {
     vec![
         Delivery::Batch(series()),
-        Delivery::Copied(slots()),
+        Delivery::ReplicaComplete(slots()),
         Delivery::Final(slots()),
         Delivery::Reported(300),
     ]

@@ -115,7 +115,7 @@ impl Limiter for Entry {
         for item in items.filter(|it| it.is_permit() == (action == Action::Release)) {
             let (key, rule, cost) = (item.charge.key, item.charge.rule, item.charge.cost);
             let (slice, age) = (item.charge.slice, Nanos::MAX);
-            let change = Change::GiveBack { slice, age };
+            let change = Change::Rollback { slice, age };
             let request = CounterRequest { key, rule, cost };
             self.owner.store.adjust(now, &request, change);
         }

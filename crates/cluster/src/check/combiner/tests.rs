@@ -27,20 +27,20 @@ enum Rollback {
 
 struct Combined {
     limits: Vec<LimitCheck>,
-    give_back: Vec<Rollback>,
+    rollbacks: Vec<Rollback>,
 }
 
 fn finish(combiner: Combiner, mode: Mode, applied: &[LimitCheck]) -> Combined {
-    let (is_refused, mut limits, mut give_back) =
+    let (is_refused, mut limits, mut rollbacks) =
         (combiner.is_refused(), applied.to_vec(), Vec::new());
     combiner.write_verdicts(mode, &mut limits, |source, limit, charge| match source {
         _ if !is_refused => {}
-        Store => give_back.push(Rollback::Owner(charge)),
-        Fallback => give_back.push(Rollback::Fallback(charge)),
-        Peer => give_back.push(Rollback::Peer(limit.node.clone(), charge)),
+        Store => rollbacks.push(Rollback::Owner(charge)),
+        Fallback => rollbacks.push(Rollback::Fallback(charge)),
+        Peer => rollbacks.push(Rollback::Peer(limit.node.clone(), charge)),
         ChargeSource::Credit | Nowhere => {}
     });
-    Combined { limits, give_back }
+    Combined { limits, rollbacks }
 }
 
 fn answer(outcome: Outcome, by: usize, charged_slice: u64) -> LimitVerdict {
@@ -126,7 +126,7 @@ fn one_limit_that_admits_is_listed_and_keeps_its_charge() {
     assert_eq!(decision.key, applied[0].key);
     assert_eq!(decision.rule, applied[0].rule);
     assert_eq!(charged(&combined), [1]);
-    assert_eq!(combined.give_back.len(), 0);
+    assert_eq!(combined.rollbacks.len(), 0);
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn after_a_local_refusal_the_others_are_neither_asked_nor_listed() {
     assert_eq!(names(&combined), ["l1", "l4"]);
     assert_eq!(charged(&combined), [0, 0]);
     assert_eq!(
-        combined.give_back.len(),
+        combined.rollbacks.len(),
         0,
         "a step that refuses charges nothing"
     );
@@ -166,7 +166,7 @@ fn a_refusal_rolls_back_the_charges_of_other_steps() {
         Rollback::Peer(nth_node(2), charge(&applied, 3, 23)),
         Rollback::Owner(charge(&applied, 4, 14)),
     ];
-    assert_eq!(combined.give_back.as_slice(), expected);
+    assert_eq!(combined.rollbacks.as_slice(), expected);
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn a_fallback_charge_is_rolled_back_locally_and_a_fixed_verdict_is_not() {
     combiner.record_group(Nowhere, &AT_TWO[1..], [allow(0, 5)]);
     let combined = finish(combiner, Mode::Consume, &applied);
     let expected = [Rollback::Fallback(charge(&applied, 0, 5))];
-    assert_eq!(combined.give_back.as_slice(), expected);
+    assert_eq!(combined.rollbacks.as_slice(), expected);
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn a_peek_charges_and_rolls_back_nothing() {
         combiner.record_group(Peer, AT_ONE, [last_answer]);
         let combined = finish(combiner, peek.mode(), &applied);
         assert_eq!(charged(&combined), [0; 3]);
-        assert_eq!(combined.give_back.len(), 0);
+        assert_eq!(combined.rollbacks.len(), 0);
     }
 }
 
@@ -213,7 +213,7 @@ fn each_limit_is_charged_its_own_cost() {
     };
     let admitted = settle(allow(1, 30));
     assert_eq!(charged(&admitted), [5, 0, 7, 1, 2]);
-    assert_eq!(admitted.give_back.len(), 0);
+    assert_eq!(admitted.rollbacks.len(), 0);
     let refused = settle(refuse(1));
     assert_eq!(charged(&refused), [0; 5]);
     let expected = [
@@ -221,7 +221,7 @@ fn each_limit_is_charged_its_own_cost() {
         Rollback::Peer(nth_node(2), charge(&applied, 3, 23)),
         Rollback::Owner(charge(&applied, 4, 14)),
     ];
-    assert_eq!(refused.give_back.as_slice(), expected);
+    assert_eq!(refused.rollbacks.as_slice(), expected);
     assert_eq!(charge(&applied, 0, 20).cost, cost(5));
 }
 
@@ -257,7 +257,7 @@ fn a_shadow_refusal_neither_blocks_nor_rolls_back() {
     let combined = finish(combiner, Mode::Consume, &applied);
     assert_eq!(names(&combined), ["l0", "l1", "l2", "l3", "l4"]);
     assert_eq!(charged(&combined), [1, 0, 0, 1, 1]);
-    assert_eq!(combined.give_back.len(), 0);
+    assert_eq!(combined.rollbacks.len(), 0);
 }
 
 /// A shadow limit that refused was not charged, so it has nothing to roll back.
@@ -275,7 +275,7 @@ fn shadow_charges_are_rolled_back_too() {
         Rollback::Peer(nth_node(2), charge(&applied, 0, 20)),
         Rollback::Owner(charge(&applied, 4, 14)),
     ];
-    assert_eq!(combined.give_back.as_slice(), expected);
+    assert_eq!(combined.rollbacks.as_slice(), expected);
     assert_eq!(charged(&combined), [0; 5]);
 }
 
@@ -287,7 +287,7 @@ fn a_refusing_step_does_not_charge_its_shadow_limits() {
     combiner.record_group(Store, plan.local(), [allow(0, 4), refuse(0)]);
     assert!(combiner.is_refused());
     let combined = finish(combiner, Mode::Consume, &applied);
-    assert_eq!(combined.give_back.len(), 0);
+    assert_eq!(combined.rollbacks.len(), 0);
     assert_eq!(charged(&combined), [0, 0]);
 }
 
@@ -353,7 +353,7 @@ proptest! {
         }
         prop_assert_eq!(combiner.is_refused(), refused);
         let combined = finish(combiner, Mode::Consume, &applied);
-        for back in &combined.give_back {
+        for back in &combined.rollbacks {
             let (Rollback::Owner(back) | Rollback::Fallback(back) | Rollback::Peer(_, back)) =
                 back;
             let limit = applied.iter().position(|applied| applied.key == back.key).unwrap();

@@ -35,7 +35,7 @@ enum Order {
 
 #[derive(Debug)]
 enum Delivery {
-    Copied(SlotSet),
+    ReplicaComplete(SlotSet),
     Final(SlotSet, Counts),
 }
 
@@ -261,7 +261,9 @@ impl World {
             let delivery = stream.deliveries.pop_front().unwrap();
             let node = self.nodes.get_mut(&follower).unwrap();
             match delivery {
-                Delivery::Copied(slots) => node.machine.handle_copied(now, &source, &slots),
+                Delivery::ReplicaComplete(slots) => {
+                    node.machine.handle_copied(now, &source, &slots)
+                }
                 Delivery::Final(slots, counts) => {
                     for (slot, numbers) in counts {
                         node.counts.entry(slot).or_default().extend(numbers);
@@ -367,7 +369,9 @@ impl World {
                     let key = (name.clone(), source);
                     let stream = self.streams.get_mut(&key).filter(|stream| stream.is_up);
                     if let Some(stream) = stream.filter(|_| !slots.is_empty()) {
-                        stream.deliveries.push_back(Delivery::Copied(slots));
+                        stream
+                            .deliveries
+                            .push_back(Delivery::ReplicaComplete(slots));
                     }
                 }
                 HandoffAction::Take(to, slots) => self.order(name, to, Order::Take(slots)),

@@ -7,7 +7,7 @@ use std::sync::{
 
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Action, ActionError, ActualCosts, AlgorithmSpec, AmendedLimit, BanSpec, Call, Change,
+    Action, ActionError, ActualCosts, AdjustedLimit, AlgorithmSpec, BanSpec, Call, Change,
     CheckRequest, Cost, Counted, CounterRequest, DecidedBy, Decision, Ending, Fallback, LimitSpec,
     Mode, Nanos, Outcome, Reason, Receipt, SlotSet,
 };
@@ -20,7 +20,7 @@ use crate::{
     node::Node,
 };
 
-type ActionResult = Result<Vec<AmendedLimit>, ActionError>;
+type ActionResult = Result<Vec<AdjustedLimit>, ActionError>;
 
 fn user(units: u64) -> LimitSpec {
     limit("user", units, Fallback::LocalFull)
@@ -281,7 +281,7 @@ async fn receipt_claims_are_not_tallied_or_cached() {
 }
 
 /// An adjustment of the user's counter.
-fn amendment(cluster: &Cluster, user: &str, change: Change) -> Adjustment {
+fn adjustment(cluster: &Cluster, user: &str, change: Change) -> Adjustment {
     let limit = &cluster.limit(0, "user");
     let request = CounterRequest {
         key: key_of(limit, "user", user),
@@ -302,9 +302,9 @@ async fn an_adjustment_sent_to_the_wrong_node_reaches_the_owner_once() {
         cluster.owned_by(0, "user", 0),
     );
     let send = |user: &str, change| {
-        let amendment = amendment(&cluster, user, change);
+        let adjustment = adjustment(&cluster, user, change);
         let change = AdjustmentEnvelope {
-            amendment,
+            adjustment,
             expires: Nanos::MAX,
             boot: None,
         };
@@ -324,7 +324,7 @@ async fn an_adjustment_sent_to_the_wrong_node_reaches_the_owner_once() {
     let slice = 0;
     sent.push(send(
         &theirs,
-        Change::GiveBack {
+        Change::Rollback {
             slice,
             age: Nanos::MAX,
         },

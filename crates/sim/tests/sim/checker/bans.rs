@@ -3,7 +3,7 @@
 use tollgate_limit::{Ban, Reason};
 use tollgate_sim::{
     Violation, check,
-    history::{Amended, Fault, Said},
+    history::{AdjustmentKind, Fault, Response},
 };
 use tollgate_wire::identity::BootId;
 
@@ -17,7 +17,7 @@ fn failures(count: u64) -> Builder {
         longest: at(60_000),
     });
     (1..=count).fold(Builder::of(rule), |history, number| {
-        history.amend(Amended::Failure, 100 * number, 100 * number + 2)
+        history.adjustment(AdjustmentKind::Failure, 100 * number, 100 * number + 2)
     })
 }
 
@@ -27,7 +27,7 @@ fn a_ban_needs_enough_failures() {
         let history = history.admit(500, 1);
         check(
             &history
-                .but(|it| it.attribution = Said::Refused(Reason::Banned))
+                .but(|it| it.attribution = Response::Refused(Reason::Banned))
                 .0,
         )
     };

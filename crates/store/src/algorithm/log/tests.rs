@@ -211,7 +211,7 @@ impl Model {
 #[derive(Clone, Copy, Debug)]
 enum Call {
     Charge { units: u64, numbered: bool },
-    GiveBack { back: usize, units: u64 },
+    Rollback { back: usize, units: u64 },
     Refund { units: u64 },
     Wait { nanos: u64 },
     GoBack { nanos: u64 },
@@ -221,7 +221,7 @@ fn call() -> impl Strategy<Value = Call> {
     prop_oneof![
         8 => (1_u64..5, any::<bool>())
             .prop_map(|(units, numbered)| Call::Charge { units, numbered }),
-        3 => (1_usize..30, 1_u64..6).prop_map(|(back, units)| Call::GiveBack { back, units }),
+        3 => (1_usize..30, 1_u64..6).prop_map(|(back, units)| Call::Rollback { back, units }),
         1 => (0_u64..9).prop_map(|units| Call::Refund { units }),
         6 => prop_oneof![Just(1), 0..WINDOW / 4].prop_map(|nanos| Call::Wait { nanos }),
         1 => (0..WINDOW / 8).prop_map(|nanos| Call::GoBack { nanos }),
@@ -245,7 +245,7 @@ proptest! {
                     model.charge(now, units, number);
                     prop_assert_eq!(instant, model.updated_at);
                 }
-                Call::GiveBack { back, units } => {
+                Call::Rollback { back, units } => {
                     let known = model.entries.len().checked_sub(back);
                     let Some((instant, _, number)) = known.map(|at| model.entries[at]) else {
                         continue;

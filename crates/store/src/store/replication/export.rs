@@ -283,7 +283,7 @@ impl<'a> StoredCounter<'a> {
                 };
                 (writer_clock(now, series.clock_offset), counts)
             }
-            None => (now.as_nanos(), Body::Void),
+            None => (now.as_nanos(), Body::Tombstone),
         };
         Some(Series {
             key: self.key,

@@ -272,7 +272,7 @@ impl<'a> Incoming<'a> {
                 latest,
                 words,
             } => (Some(&words[..]), *seen, *latest),
-            Body::Void => (None, 0, Nanos::ZERO),
+            Body::Tombstone => (None, 0, Nanos::ZERO),
         };
         // Several rules can share one bucket. `ceiling` is their largest capacity, which is what a bucket records.
         let rule = algorithm.map(|algorithm| Rule::new(algorithm.with_ceiling(recorded_capacity)));

@@ -169,7 +169,7 @@ mod tests {
             let copied = exported(&owner, NOW, &slots);
             owner.adjust(NOW, &request, Change::Reset);
             assert_eq!(used(&owner, &request), 0);
-            assert_eq!((owner.stats().keys, owner.stats().voids), (0, 2));
+            assert_eq!((owner.stats().keys, owner.stats().tombstones), (0, 2));
             assert!(owner.has_urgent(), "a reset is sent at once");
             let sent = due(&owner, NOW);
             assert_eq!(sent.len(), 2);
@@ -317,8 +317,8 @@ mod tests {
         store.decide(NOW, &request, Mode::Consume);
         store.adjust(NOW, &request, Change::Reset);
         assert_eq!(store.sweep(later(66), SHARD_COUNT), 0);
-        assert_eq!(store.stats().voids, 1);
+        assert_eq!(store.stats().tombstones, 1);
         assert_eq!(store.sweep(later(121), SHARD_COUNT), 1);
-        assert_eq!(store.stats().voids, 0);
+        assert_eq!(store.stats().tombstones, 0);
     }
 }

@@ -236,7 +236,7 @@ fn earlier_refunds_do_not_count_as_drain() {
     let (at, age) = (later(10), Nanos::from_millis(10_000));
     slices.rotate_left(4);
     for slice in slices {
-        store.adjust(at, &of(8), Change::GiveBack { slice, age });
+        store.adjust(at, &of(8), Change::Rollback { slice, age });
     }
     let used = store.decide(at, &of(1), Mode::Peek).used;
     assert!((18..=19).contains(&used), "{used}");
@@ -255,7 +255,7 @@ fn reservations_may_be_settled_in_any_order() {
         // 1,000 units have drained. Had only the actual costs been charged, 1,000 would remain.
         let (at, age) = (later(10), Nanos::from_millis(10_000));
         for slice in slices {
-            store.adjust(at, &of(900), Change::GiveBack { slice, age });
+            store.adjust(at, &of(900), Change::Rollback { slice, age });
         }
         let used = store.decide(at, &of(1), Mode::Peek).used;
         assert!((1_000..=1_858).contains(&used), "{used} after turn {turn}");
@@ -274,7 +274,7 @@ fn overlapping_reservations_free_their_unused_units() {
         let now = NOW.saturating_add(Nanos::from_millis(millis));
         for (_, slice) in open.extract_if(.., |(end, _)| *end <= millis) {
             let age = Nanos::from_millis(18_000);
-            store.adjust(now, &of(3_500), Change::GiveBack { slice, age });
+            store.adjust(now, &of(3_500), Change::Rollback { slice, age });
         }
         let verdict = store.decide(now, &of(4_000), Mode::Consume);
         assert!(
@@ -337,7 +337,7 @@ proptest! {
                 let refund = refund.min(*net);
                 if let Some(slice) = place.take() {
                     let age = Nanos::from_millis(now - *from);
-                    store.adjust(at, &request(key(1), rule, refund), Change::GiveBack { slice, age });
+                    store.adjust(at, &request(key(1), rule, refund), Change::Rollback { slice, age });
                     *net -= refund;
                 }
             }

@@ -231,7 +231,7 @@ enum Call {
         keys: [u64; 3],
         cost: u64,
     },
-    GiveBack {
+    Rollback {
         key: u64,
         slices_ago: u64,
         cost: u64,
@@ -258,7 +258,7 @@ fn call() -> impl Strategy<Value = Call> {
         4 => ([key.clone(), key.clone(), key.clone()], 1_u64..8)
             .prop_map(|(keys, cost)| Call::DecideAll { keys, cost }),
         2 => (key.clone(), 0_u64..4, 1_u64..8)
-            .prop_map(|(key, slices_ago, cost)| Call::GiveBack { key, slices_ago, cost }),
+            .prop_map(|(key, slices_ago, cost)| Call::Rollback { key, slices_ago, cost }),
         1 => (key.clone(), 0_u64..12).prop_map(|(key, used)| Call::SetBaseline { key, used }),
         3 => key.prop_map(|key| Call::Remove { key }),
         1 => Just(Call::Sweep),
@@ -342,7 +342,7 @@ fn apply(store: &Store, model: &mut Model, now: &mut Nanos, call: Call) {
                 model.counters = saved;
             }
         }
-        Call::GiveBack {
+        Call::Rollback {
             key,
             slices_ago,
             cost,

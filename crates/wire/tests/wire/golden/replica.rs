@@ -83,13 +83,13 @@ fn counters_of_every_algorithm() {
     let parts: [fn(Algorithm) -> CounterKind; 2] = [CounterKind::Charges, CounterKind::Failures];
     for (code, part) in parts.into_iter().enumerate() {
         for (algorithm, golden) in algorithms().into_iter().zip(&golden) {
-            let void = Series {
+            let tombstone = Series {
                 counter: part(algorithm),
-                body: Body::Void,
+                body: Body::Tombstone,
                 ..series().swap_remove(0)
             };
             delivery(
-                &Delivery::Batch(vec![void]),
+                &Delivery::Batch(vec![tombstone]),
                 &format!("00 01 00 {code:02x} {golden} {HEAD} 00"),
             );
         }

@@ -38,7 +38,7 @@ fn read_words(hex: &str) -> usize {
     match read_delivery(&unhex(&format!("00 {hex}"))) {
         Ok(Delivery::Batch(batch)) => match &batch[0].body {
             Body::Counts { words, .. } => words.len(),
-            Body::Void => 0,
+            Body::Tombstone => 0,
         },
         other => panic!("{other:?} of {hex}"),
     }

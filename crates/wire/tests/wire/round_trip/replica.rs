@@ -24,7 +24,7 @@ fn number() -> impl Strategy<Value = u64> {
 fn body() -> impl Strategy<Value = Body> {
     let counts = (any::<(u64, u64)>(), vec(number(), 0..40));
     prop_oneof![
-        Just(Body::Void),
+        Just(Body::Tombstone),
         counts.prop_map(|((seen, latest), words)| Body::Counts {
             seen,
             latest: Nanos::new(latest),
@@ -82,7 +82,7 @@ fn order() -> impl Strategy<Value = Order> {
 fn delivery() -> impl Strategy<Value = Delivery> {
     prop_oneof![
         series().prop_map(Delivery::Batch),
-        slots().prop_map(Delivery::Copied),
+        slots().prop_map(Delivery::ReplicaComplete),
         slots().prop_map(Delivery::Final),
         any::<u64>().prop_map(Delivery::Reported),
     ]

@@ -46,7 +46,7 @@ fn two_owners_that_fold_different_series_count_the_opening_usage_once() {
                 receive_fallback(store, writer, later(TICK * writer), &request);
             }
             store.compact(later(60), SHARD_COUNT, ClusterState::Alone);
-            assert_eq!(store.stats().folded, 1);
+            assert_eq!(store.stats().compactions, 1);
         }
         let sent = both.each_ref().map(|it| exported(it, later(60), &slots));
         for store in &both {
@@ -95,7 +95,7 @@ fn series_that_arrive_again_after_any_number_of_folds_count_once() {
         let now = later(200);
         due(&store, now);
         store.sweep(now, SHARD_COUNT);
-        assert!(store.stats().folded > 32 && store.stats().voids == 0);
+        assert!(store.stats().compactions > 32 && store.stats().tombstones == 0);
         merge_all(&store, now, &saved);
         assert_eq!(used_at(&store, now, &request), 6_060, "{request:?}");
     }
@@ -109,7 +109,7 @@ fn a_writer_drops_its_own_series_for_a_sum_that_holds_it() {
         merge_all(&owner, NOW, &exported(&first, NOW, &slots));
         charge(&owner, later(TICK), &request);
         owner.compact(later(60), SHARD_COUNT, ClusterState::Alone);
-        assert_eq!(owner.stats().folded, 1, "{request:?}");
+        assert_eq!(owner.stats().compactions, 1, "{request:?}");
         merge_all(&first, later(60), &exported(&owner, later(60), &slots)[..1]);
         assert_eq!(charge(&first, later(60), &request), 3, "{request:?}");
     }
@@ -127,7 +127,7 @@ fn a_full_counter_folds_the_series_that_may_still_grow_last() {
         for writer in 11..50 {
             receive_fallback(&owner, writer, later(TICK * writer), &request);
         }
-        assert!(owner.stats().folded > 0);
+        assert!(owner.stats().compactions > 0);
         let now = later(100);
         charge(&standby, now, &request);
         merge_all(&owner, now, &exported_local(&standby, now, &slots));
@@ -217,7 +217,7 @@ fn nothing_is_folded_until_every_peer_reads_sums() {
             receive_fallback(&owner, writer, later(TICK * writer), &request);
         }
         owner.compact(later(600), SHARD_COUNT, ClusterState::Settled);
-        assert_eq!(owner.stats().folded, 0);
+        assert_eq!(owner.stats().compactions, 0);
         owner.set_peers_read_sums(true);
         owner.compact(later(600), SHARD_COUNT, ClusterState::Settled);
         assert_eq!((owner.stats().keys, owner.stats().foreign), (1, 0));

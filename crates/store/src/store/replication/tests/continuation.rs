@@ -44,7 +44,7 @@ pub(super) fn fail_over(from: &Store, writer: u64, now: Nanos, slots: &SlotSet) 
 
 fn cells(store: &Store) -> (u64, u64, u64) {
     let stats = store.stats();
-    (stats.keys, stats.foreign, stats.voids)
+    (stats.keys, stats.foreign, stats.tombstones)
 }
 
 pub(super) fn settle(store: &Store, now: Nanos) {
@@ -270,7 +270,7 @@ fn a_receipt_is_refunded_after_its_slot_has_left_and_returned() {
         hand_off((&second, later(DAY)), (&first, later(2)), &slots);
         let age = Nanos::from_millis(4_000);
         assert!(
-            first.adjust(later(3), &request, Change::GiveBack { slice, age }),
+            first.adjust(later(3), &request, Change::Rollback { slice, age }),
             "{request:?}"
         );
         // A bucket keeps what may have drained in the meantime, which rounds up to a unit.

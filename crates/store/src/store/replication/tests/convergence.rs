@@ -28,7 +28,7 @@ enum Step {
         key: u64,
         cost: u64,
     },
-    GiveBack {
+    Rollback {
         store: u64,
         charge: Index,
         cost: u64,
@@ -76,7 +76,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => of().prop_map(|(store, key, cost)| Step::Charge { store, key, cost }),
         4 => of().prop_map(|(store, key, cost)| Step::Refund { store, key, cost }),
         4 => (store.clone(), any::<Index>(), 1_u64..4)
-            .prop_map(|(store, charge, cost)| Step::GiveBack { store, charge, cost }),
+            .prop_map(|(store, charge, cost)| Step::Rollback { store, charge, cost }),
         1 => (store.clone(), 0..KEYS).prop_map(|(store, key)| Step::Reset { store, key }),
         6 => (store.clone(), mode).prop_map(|(store, mode)| Step::Send { store, mode }),
         10 => (store.clone(), any::<Index>())
@@ -182,20 +182,20 @@ impl World {
                     });
                 }
             }
-            Step::Charge { store, key, cost } => self.amend(*store, *key, *cost, Change::Charge),
-            Step::Refund { store, key, cost } => self.amend(*store, *key, *cost, Change::Refund),
-            Step::GiveBack {
+            Step::Charge { store, key, cost } => self.adjust(*store, *key, *cost, Change::Charge),
+            Step::Refund { store, key, cost } => self.adjust(*store, *key, *cost, Change::Refund),
+            Step::Rollback {
                 store,
                 charge,
                 cost,
             } => {
                 if !self.charges.is_empty() {
                     let Charged { key, slice, .. } = *charge.get(&self.charges);
-                    self.amend(*store, key, *cost, refund_at(slice));
+                    self.adjust(*store, key, *cost, refund_at(slice));
                 }
             }
             Step::Undo { charge } => self.undo(*charge),
-            Step::Reset { store, key } => self.amend(*store, *key, 1, Change::Reset),
+            Step::Reset { store, key } => self.adjust(*store, *key, 1, Change::Reset),
             Step::Send { store, mode } => {
                 let message = self.message(*store, *mode);
                 self.messages.push(message);
@@ -230,10 +230,10 @@ impl World {
             cost,
         } = self.charges.swap_remove(charge);
         let age = Nanos::MAX;
-        self.amend(store, key, cost, Change::GiveBack { slice, age });
+        self.adjust(store, key, cost, Change::Rollback { slice, age });
     }
 
-    fn amend(&mut self, store: u64, key: u64, cost: u64, change: Change) {
+    fn adjust(&mut self, store: u64, key: u64, cost: u64, change: Change) {
         self.observe(
             store,
             key,
@@ -312,7 +312,7 @@ fn check(rule: Rule, steps: &[Step]) -> Result<(), TestCaseError> {
         let has_no_refund = steps.iter().all(|step| {
             !matches!(
                 step,
-                Step::Refund { .. } | Step::GiveBack { .. } | Step::Undo { .. }
+                Step::Refund { .. } | Step::Rollback { .. } | Step::Undo { .. }
             )
         });
         if !has_reset && has_no_refund {
@@ -340,7 +340,7 @@ proptest! {
     ) {
         let charges = |step: &Step| !matches!(
             step,
-            Step::Refund { .. } | Step::GiveBack { .. } | Step::Reset { .. }
+            Step::Refund { .. } | Step::Rollback { .. } | Step::Reset { .. }
         );
         let steps: Vec<_> = steps.into_iter().filter(charges).collect();
         let rules: Vec<_> = rules().into_iter().chain(buckets()).collect();
@@ -355,7 +355,7 @@ proptest! {
         steps in prop::collection::vec(step(), 1..60),
     ) {
         let kept = |step: Step| {
-            if let Step::GiveBack { charge, .. } = step {
+            if let Step::Rollback { charge, .. } = step {
                 return Some(Step::Undo { charge });
             }
             (!matches!(step, Step::Reset { .. } | Step::Refund { .. })).then_some(step)

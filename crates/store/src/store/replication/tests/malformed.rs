@@ -82,7 +82,7 @@ fn series(request: &CounterRequest, forged: &Forged) -> Series {
         version: forged.version,
         clock: forged.clock,
         body: if forged.part == 4 {
-            Body::Void
+            Body::Tombstone
         } else {
             Body::Counts {
                 seen: forged.seen,
@@ -151,7 +151,7 @@ proptest! {
         }
         store.forget(&SlotSet::all());
         let stats = store.stats();
-        prop_assert_eq!((stats.keys, stats.foreign, stats.voids), (0, 0, 0));
+        prop_assert_eq!((stats.keys, stats.foreign, stats.tombstones), (0, 0, 0));
     }
 }
 
@@ -164,7 +164,7 @@ fn a_tombstone_deletes_neither_newer_nor_future_charges() {
     let sent = exported(&store, NOW, &slot_of(&request));
     let tombstone = |version| Series {
         version,
-        body: Body::Void,
+        body: Body::Tombstone,
         ..sent[0].clone()
     };
     assert_eq!(

@@ -220,7 +220,7 @@ fn a_fallback_and_the_owner_apply_each_refund_once() {
             let (mut expected, mut passed_on) = (149, 0);
             for (cost, charge) in order.map(|index| REFUNDS[index]) {
                 let age = Nanos::from_millis(1_000);
-                let change = charge.map_or(Change::RefundOf { age }, |index| Change::GiveBack {
+                let change = charge.map_or(Change::RefundOf { age }, |index| Change::Rollback {
                     slice: charges[index].charged_slice,
                     age,
                 });
@@ -256,7 +256,7 @@ fn a_fallback_passes_on_the_refund_of_a_charge_that_it_has_reported() {
         fallback.adjust(later(2), &request(9), Change::Charge);
 
         let age = Nanos::from_millis(3_000);
-        let rest = fallback.refund_local(later(3), &request(40), Change::GiveBack { slice, age });
+        let rest = fallback.refund_local(later(3), &request(40), Change::Rollback { slice, age });
         let kept = used_at(&fallback, later(3), &request(1));
         assert_eq!(rest.units(), 40 - (9 - kept), "{algorithm:?}");
     }
@@ -272,7 +272,7 @@ fn a_fallback_bucket_does_not_pass_on_what_has_drained() {
             .charged_slice;
 
         let age = Nanos::from_millis(300);
-        let rest = fallback.refund_local(after(300), &request(8), Change::GiveBack { slice, age });
+        let rest = fallback.refund_local(after(300), &request(8), Change::Rollback { slice, age });
         assert_eq!(rest.units(), 0, "{algorithm:?}");
         assert_eq!(
             used_at(&fallback, after(300), &request(1)),
@@ -374,7 +374,7 @@ fn a_refund_from_before_a_reset_does_not_remove_later_charges() {
     admitted(&other, at(4), rule, 1);
     replicate(&other, &store, at(4));
     store.decide(at(5), &request(key(1), rule, 20), Mode::Consume);
-    let refund = Change::GiveBack {
+    let refund = Change::Rollback {
         slice: old.charged_slice,
         age: Nanos::new(6000),
     };

@@ -30,7 +30,7 @@ enum Action {
         cost: u64,
     },
     /// A refund by receipt, or a settlement below the estimate.
-    GiveBack {
+    Rollback {
         charge: Index,
         part: Index,
     },
@@ -59,7 +59,7 @@ fn actions(with_other_stores: bool) -> impl Strategy<Value = Vec<(u64, Action)>>
     let action = prop_oneof![
         24 => cost().prop_map(|cost| Action::Check { cost }),
         1 => cost().prop_map(|cost| Action::Force { cost }),
-        4 => any::<(Index, Index)>().prop_map(|(charge, part)| Action::GiveBack { charge, part }),
+        4 => any::<(Index, Index)>().prop_map(|(charge, part)| Action::Rollback { charge, part }),
         1 => cost().prop_map(|cost| Action::RefundOldest { cost }),
         1 => (1_u64..3_000).prop_map(|limit| Action::SetLimit { limit }),
         1 - moves => (0..WINDOW / 4).prop_map(|nanos| Action::StepBack { nanos }),
@@ -130,12 +130,12 @@ impl Pair {
                 // It may have taken the units of any receipt.
                 self.charges.clear();
             }
-            Action::GiveBack { charge, part } if !self.charges.is_empty() => {
+            Action::Rollback { charge, part } if !self.charges.is_empty() => {
                 let charge = self.charges.swap_remove(charge.index(self.charges.len()));
                 let units = part.index(charge.units as usize) as u64 + 1;
                 let age = Nanos::new(now.saturating_sub(charge.at));
                 let refunds =
-                    [charge.slice, charge.log_entry].map(|slice| Change::GiveBack { slice, age });
+                    [charge.slice, charge.log_entry].map(|slice| Change::Rollback { slice, age });
                 self.adjust(now, requests(units), refunds);
             }
             Action::SetLimit { limit } => {
@@ -158,7 +158,7 @@ impl Pair {
                 self.holder = fail_over(&self.holder, writer, local, &SlotSet::all());
             }
             Action::Settle => settle(&self.holder, local),
-            Action::GiveBack { .. } | Action::StepBack { .. } => {}
+            Action::Rollback { .. } | Action::StepBack { .. } => {}
         }
     }
 
@@ -271,7 +271,7 @@ proptest! {
             let verdict = store.decide(local, &window, Mode::Consume);
             if verdict.is_allowed() && kind == 0 {
                 let (slice, age) = (verdict.charged_slice, Nanos::ZERO);
-                store.adjust(local, &window, Change::GiveBack { slice, age });
+                store.adjust(local, &window, Change::Rollback { slice, age });
             } else if verdict.is_allowed() {
                 pair.oracle.decide(at(now), &request(key(1), log(10_000), cost), Mode::Consume);
             }
