@@ -74,11 +74,15 @@ fn envoy_message(visit: &Visit) -> Result<Vec<u8>> {
     if visit.dice.is_multiple_of(3) {
         entries.push(vec![Entry::new("plan", visit.plan()), account()]);
     }
-    let mut request = messages::Request::default();
-    request.domain = "mesh".into();
+    let mut request = messages::Request {
+        domain: "mesh".into(),
+        ..messages::Request::default()
+    };
     for entries in entries {
-        let mut descriptor = Descriptor::default();
-        descriptor.entries = entries;
+        let descriptor = Descriptor {
+            entries,
+            ..Descriptor::default()
+        };
         request.descriptors.push(descriptor);
     }
     let mut message = vec![0];

@@ -53,7 +53,6 @@ pub enum StreamError {
 
 /// The calls that a client may make.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ClientAccess {
     /// Checks only.
     Check,

@@ -38,7 +38,6 @@ pub struct RateLimitService {
 
 /// The service's settings. All are off by default.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 #[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct Options {
     /// Refund the descriptors of a refused request that were within their limit.

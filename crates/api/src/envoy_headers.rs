@@ -4,7 +4,6 @@ use bytes::Bytes;
 
 /// The names of the headers that describe the most restrictive limit. The defaults are ratelimit's.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct HeaderNames {
     /// For the requests per unit. Default `RateLimit-Limit`.
     pub limit: Bytes,

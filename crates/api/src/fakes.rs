@@ -17,7 +17,7 @@ use futures_util::future::BoxFuture;
 use http::StatusCode;
 use tokio::sync::Semaphore;
 use tollgate_limit::{
-    Action, ActionError, AdjustedLimit, AlgorithmSpec, Amount, Call, ChargedAt, CheckError,
+    Action, ActionError, AdjustedCounter, AlgorithmSpec, Amount, Call, ChargedAt, CheckError,
     CheckId, CheckRequest, Cost, CostSpec, CounterRequest, DecidedBy, Decider, Decision, HashKey,
     KeyHash, Limit, LimitCheck, LimitSpec, MAX_LIMITS_PER_POLICY, Mode, Nanos, NodeId, NowOrLater,
     Outcome, PauseError, Policies, Reason, Receipt, Subject, TierTable, Verdict,
@@ -360,7 +360,7 @@ impl Limiter for FakeLimiter {
         // An adjustment of a fallback counter is reported as pending.
         let adjusted = receipt.items.iter().map(|item| {
             let is_at_owner = item.at == ChargedAt::Owner;
-            AdjustedLimit {
+            AdjustedCounter {
                 limit: item.limit.as_str().into(),
                 rule: item.charge.rule,
                 now: is_at_owner.then_some(ALLOWED),
@@ -379,7 +379,7 @@ impl Limiter for FakeLimiter {
         let mut refunds = self.refunds.lock().unwrap();
         let adjusted = applied.iter().map(|one| {
             refunds.push((one.limit.name().to_owned(), one.cost.units()));
-            AdjustedLimit {
+            AdjustedCounter {
                 limit: one.limit.name().into(),
                 rule: one.rule,
                 now: Some(ALLOWED),

@@ -56,7 +56,6 @@ pub struct Grpc {
 
 /// The settings of [`Grpc`]. The default is plaintext, with only the health service.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct GrpcConfig {
     /// Envoy's rate limit service.
     pub envoy: Option<Arc<RateLimitService>>,

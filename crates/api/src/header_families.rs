@@ -67,7 +67,6 @@ pub struct FamiliesCollide {
 
 /// A name that cannot be added to a set of families. The set is unchanged.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum FamilyNameError {
     /// No family has this name.
     #[error("unknown header family {0:?}")]

@@ -1,11 +1,11 @@
 //! The traits through which front ends call the rate limiter. The node implements them.
 
-use std::{fmt, pin::Pin, sync::Arc, time::Duration};
+use std::{pin::Pin, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use http::StatusCode;
 use tollgate_limit::{
-    Action, ActionError, AdjustedLimit, Attributes, CheckError, CheckRequest, CounterOperation,
+    Action, ActionError, AdjustedCounter, Attributes, CheckError, CheckRequest, CounterOperation,
     CounterState, Decision, DirectCounter, HashKey, KeyHash, Limit, LimitSpec, Nanos, NowOrLater,
     PauseError, Policies, Receipt,
 };
@@ -26,7 +26,7 @@ pub struct PauseTarget {
 }
 
 /// The pending result of an adjustment: the new state of each affected limit.
-pub type Acted = Pin<Box<dyn Future<Output = Result<Vec<AdjustedLimit>, ActionError>> + Send>>;
+pub type Acted = Pin<Box<dyn Future<Output = Result<Vec<AdjustedCounter>, ActionError>> + Send>>;
 
 /// Decides checks and adjusts charges, for any protocol.
 pub trait Limiter: Send + Sync + 'static {
@@ -139,7 +139,11 @@ pub trait DirectLimiter: Send + Sync + 'static {
     /// Applies independent operations, those of one counter in order, and returns a state for each.
     ///
     /// Each operation ends within the check deadline, and the whole call within `timeout`.
-    fn count(&self, operations: &[CounterOperation<'_>], timeout: Option<Duration>) -> Counting;
+    fn count(
+        &self,
+        operations: &[CounterOperation<'_>],
+        timeout: Option<Duration>,
+    ) -> NowOrLater<Vec<CounterState>>;
 
     /// Reads a counter at its owner.
     fn read_counter(

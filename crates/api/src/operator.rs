@@ -27,7 +27,7 @@ use tollgate_cluster::{
     report::{HotReport, LimitReport, PersistenceReport, StatusReport},
 };
 use tollgate_limit::{
-    AttributeError, Attributes, Cost, CounterSelection, KeyHash, Limit, LimitCheck, Nanos, NodeId,
+    AttributeError, Attributes, Cost, CounterRequest, KeyHash, Limit, LimitCheck, Nanos, NodeId,
     Overridden, Override, OverrideChange, OverrideError, OverrideId, OverrideSpec, Rule, SpecError,
     Verdict,
 };
@@ -231,7 +231,7 @@ impl IdentifiedCounter {
     /// The counter as a peek for one unit at `owner` shows it.
     #[must_use]
     pub fn reading(&self, verdict: Verdict, owner: &NodeId) -> LimitCheck {
-        let selection = CounterSelection {
+        let selection = CounterRequest {
             key: self.key,
             rule: self.rule,
             cost: Cost::ZERO,

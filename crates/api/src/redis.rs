@@ -39,7 +39,6 @@ const TLS_REQUIRED: &[u8] = b"-ERR this port requires TLS; use rediss:// or --tl
 
 /// Access control for the Redis protocol.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct RedisConfig {
     /// The password that `AUTH` must present. Default none.
     pub token: Option<Token>,

@@ -49,7 +49,6 @@ impl Sabotage {
 
 /// A mutant in `tollgate-node`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum NodeMutant {
     /// After a long pause, a node decides as owner before it knows whether it was replaced.
     PausedOwnerDecides,

@@ -81,7 +81,6 @@ struct StoredEntry {
 
 /// The node that writes an entry. Writes with the same time are ordered by their authors.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Author<'a> {
     node: &'a str,
     boot: u64,
@@ -97,7 +96,6 @@ impl<'a> Author<'a> {
 
 /// An entry has replaced another, or is new.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct StateChange {
     /// The entry that was replaced.
     pub old: Option<Arc<StateEntry>>,

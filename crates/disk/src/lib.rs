@@ -50,7 +50,6 @@ pub struct Log {
 
 /// Saved state that this node must not use. No file was changed.
 #[derive(Debug, Error)]
-#[non_exhaustive]
 pub enum OpenError {
     /// A later release wrote it.
     #[error(
@@ -76,7 +75,6 @@ pub enum OpenError {
 
 /// A segment that is corrupted, or has unreadable sectors.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Damage {
     /// Where it is kept from now on.
     pub kept_at: PathBuf,
@@ -88,7 +86,6 @@ pub struct Damage {
 
 /// The result of [`Log::keep`].
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Kept {
     /// The directory with the new copy.
     pub directory: PathBuf,

@@ -67,7 +67,7 @@ impl LocalCalls {
             drop(closed.0.turns.acquire_many(MAX_WAITING).await);
             drop(closed);
         };
-        running.front_ends.spawn("local drain", drain);
+        running.spawn_front_end("local drain", drain);
         calls
     }
 

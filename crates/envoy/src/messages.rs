@@ -16,7 +16,6 @@ pub const SHOULD_RATE_LIMIT: &str = "/envoy.service.ratelimit.v3.RateLimitServic
 
 /// `RateLimitRequest`.
 #[derive(Clone, PartialEq, Eq, Message)]
-#[non_exhaustive]
 pub struct Request {
     /// Selects the configuration.
     #[prost(bytes = "bytes", tag = "1")]
@@ -31,7 +30,6 @@ pub struct Request {
 
 /// `RateLimitDescriptor`.
 #[derive(Clone, PartialEq, Eq, Message)]
-#[non_exhaustive]
 pub struct Descriptor {
     /// The path through the domain's rules.
     #[prost(message, repeated, tag = "1")]
@@ -49,7 +47,6 @@ pub struct Descriptor {
 
 /// A descriptor entry, or a response header, which has the same encoding.
 #[derive(Clone, PartialEq, Eq, Message)]
-#[non_exhaustive]
 pub struct Entry {
     /// The key.
     #[prost(bytes = "bytes", tag = "1")]
@@ -78,7 +75,6 @@ impl fmt::Display for Entry {
 
 /// `RateLimitOverride` in a request, and `RateLimit` in a response.
 #[derive(Clone, PartialEq, Eq, Message)]
-#[non_exhaustive]
 pub struct Rate {
     /// Hits allowed per window.
     #[prost(uint32, tag = "1")]
@@ -93,7 +89,6 @@ pub struct Rate {
 
 /// `RateLimitResponse`.
 #[derive(Clone, PartialEq, Message)]
-#[non_exhaustive]
 pub struct Response {
     /// The verdict that Envoy enforces.
     #[prost(enumeration = "Code", tag = "1")]
@@ -111,7 +106,6 @@ pub struct Response {
 
 /// `DescriptorStatus`.
 #[derive(Clone, PartialEq, Eq, Message)]
-#[non_exhaustive]
 pub struct Status {
     /// This descriptor's verdict.
     #[prost(enumeration = "Code", tag = "1")]
@@ -129,7 +123,6 @@ pub struct Status {
 
 /// A verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
-#[non_exhaustive]
 pub enum Code {
     /// Protobuf's default; never sent.
     Unknown = 0,
@@ -141,7 +134,6 @@ pub enum Code {
 
 /// The length of a window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Enumeration)]
-#[non_exhaustive]
 pub enum Unit {
     /// One second.
     Second = 1,

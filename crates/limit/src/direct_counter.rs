@@ -188,7 +188,6 @@ fn printable(bytes: &[u8]) -> String {
 
 /// The protocol that a [`DirectCounter`] belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum KeySpace {
     /// Envoy's rate limit service.
     Envoy,
@@ -229,7 +228,6 @@ impl KeySpace {
 
 /// A charge, read or refund of one counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CounterOperation<'a> {
     /// The counter.
     pub counter: DirectCounter<'a>,
@@ -243,7 +241,6 @@ pub struct CounterOperation<'a> {
 
 /// A counter after a [`CounterOperation`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CounterState {
     /// Whether a bucket refused the charge, or a window's count exceeds its limit. False after a refund.
     pub is_over: bool,

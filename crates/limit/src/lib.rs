@@ -89,7 +89,7 @@ pub use self::{
         },
     },
     receipt::{
-        Action, ActionError, ActualCosts, AdjustedLimit, Charge, Ending, Receipt, ReceiptItem,
+        Action, ActionError, ActualCosts, AdjustedCounter, Charge, Ending, Receipt, ReceiptItem,
         ReceiptItems,
     },
     receipt::{MAX_RECEIPT_TTL, ReceiptTerms, UsageItem},

@@ -282,7 +282,7 @@ pub enum Ending {
 
 /// A limit's state after an action.
 #[derive(Clone, Debug, PartialEq)]
-pub struct AdjustedLimit {
+pub struct AdjustedCounter {
     /// Its name.
     pub limit: Arc<str>,
     /// Its rule.

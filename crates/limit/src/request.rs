@@ -40,7 +40,6 @@ const STANDARD: [&str; 4] = ["ip", "method", "path", "host"];
 
 /// How a policy derives, compares and displays attributes: the `[attributes]` table.
 #[derive(Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 #[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct AttributeRules {
     /// Use the path as the client sent it, without the query.
@@ -100,7 +99,6 @@ impl fmt::Debug for AttributeRules {
 
 /// Which value of a repeated header, query parameter or cookie counts. Empty values are skipped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Repeated {
     /// The first value.
     #[default]

@@ -95,20 +95,6 @@ impl Rule {
         }
     }
 
-    /// Whether the rule is a calendar window with a custom [`PeriodStart`](crate::PeriodStart), such as months that
-    /// begin on the 15th and not on the 1st.
-    #[must_use]
-    #[inline]
-    pub fn has_period_start(&self) -> bool {
-        let Algorithm::FixedWindow(window) = &self.algorithm else {
-            return false;
-        };
-        match window.alignment {
-            Alignment::Calendar(_, zone) => zone.period_start().is_some(),
-            Alignment::Epoch(_) => false,
-        }
-    }
-
     /// The time from Unix time `unix` to the end of its fixed window; `None` for other algorithms.
     #[must_use]
     pub fn window_left(&self, unix: Nanos) -> Option<Nanos> {

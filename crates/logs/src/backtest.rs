@@ -35,7 +35,6 @@ use crate::{LogError, LogOptions, access_log::TimeFormat, format::restart_as_bar
 
 /// The policies that a backtest evaluates.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Backtest {
     policies: Policies,
     plans: Plans,

@@ -10,7 +10,6 @@ pub use tollgate_limit::text::{format_time, grouped, printable};
 
 /// A text table. The first column is aligned left, and the others right.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Table {
     rows: Vec<Vec<String>>,
 }

@@ -18,7 +18,6 @@ const MAX_OFFERED: usize = 4 * MAX_ATTRIBUTES;
 
 /// Reads checks from logs.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct CheckReader {
     logs: LogSet,
     converter: Converter,
@@ -26,7 +25,6 @@ pub struct CheckReader {
 
 /// One logged request as a check.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Check {
     /// The client address, escaped for display and masked if the policy masks `ip`.
     pub client: String,
@@ -38,7 +36,6 @@ pub struct Check {
 
 /// The problems in the logs that did not stop the reading.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct LogProblems {
     /// The number of unreadable lines.
     pub unreadable: u64,

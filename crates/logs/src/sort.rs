@@ -22,7 +22,6 @@ const MAX_LEVELS: usize = 8;
 
 /// The memory and files that a sort may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SortBounds {
     /// The size of the in-memory buffer; 64 MiB by default.
     pub bytes: usize,

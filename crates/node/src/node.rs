@@ -36,7 +36,7 @@ use std::{
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tollgate_cluster::report::{HotReport, PersistenceReport, TimeoutAdvice};
 use tollgate_limit::{
-    Action, ActionError, AdjustedLimit, Call, CheckError, CheckRequest, Cost, CounterOperation,
+    Action, ActionError, AdjustedCounter, Call, CheckError, CheckRequest, Cost, CounterOperation,
     CounterRequest, CounterState, Decision, Duty, KeyHash, KeySpace, Limit, LimitCheck, LimitSpec,
     Mode, Nanos, NowOrLater, PauseError, Policies, Receipt, Rule, SlotId, SlotSet,
 };
@@ -181,7 +181,7 @@ impl Node {
         now: Nanos,
         receipt: Receipt,
         action: Action,
-    ) -> Result<Vec<AdjustedLimit>, ActionError> {
+    ) -> Result<Vec<AdjustedCounter>, ActionError> {
         self.actions.act(now, receipt, action).await
     }
 
@@ -215,7 +215,7 @@ impl Node {
         now: Nanos,
         request: &CheckRequest<'_>,
     ) -> Result<
-        impl Future<Output = Result<Vec<AdjustedLimit>, ActionError>> + Send + use<>,
+        impl Future<Output = Result<Vec<AdjustedCounter>, ActionError>> + Send + use<>,
         CheckError,
     > {
         Arc::clone(&self.actions).refund(now, request)

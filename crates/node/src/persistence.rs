@@ -88,7 +88,6 @@ pub trait Storage: Send + Sync + std::fmt::Debug + 'static {
 
 /// What a node needs to save and restore its counters.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Persistence {
     /// Where the counters are saved.
     pub storage: Box<dyn Storage>,

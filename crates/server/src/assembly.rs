@@ -3,7 +3,7 @@
 //! Startup validates all configuration, binds the ports, starts the node, waits briefly for its peers, and
 //! only then serves clients. Each part that a Cargo feature can leave out is a module, with a stand-in in `absent`.
 
-pub(crate) mod absent;
+mod absent;
 mod address_watch;
 #[cfg(feature = "events")]
 mod events;
@@ -38,7 +38,7 @@ use tollgate_node::{
 };
 use tracing::{info, warn};
 
-pub(crate) use self::absent::*;
+pub use self::absent::*;
 use self::{
     events::Sinks, front_ends::serve_clients, protocols::Protocols, sockets::BoundSockets,
     traces::Traces,

@@ -23,7 +23,7 @@ mod traces;
 mod warnings;
 
 pub use self::{
-    assembly::{Running, Runtimes, Startup, absent::ABSENT_SETTINGS, front_ends::FrontEnds},
+    assembly::{ABSENT_SETTINGS, Running, Runtimes, Startup},
     error::StartError,
     service::{DroppedLogLines, Service},
     warnings::policy_fingerprints,

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{task::JoinSet, time::sleep};
 use tollgate_limit::{
-    Action, AdjustedLimit, Call, Cost, Decision, Ending, LimitCheck, Mode, Receipt,
+    Action, AdjustedCounter, Call, Cost, Decision, Ending, LimitCheck, Mode, Receipt,
 };
 use tollgate_node::Node;
 
@@ -283,7 +283,7 @@ async fn follow_up(
     let node = rig.node(seat)?;
     let asked = rig.network().now();
     let act = |action: Action| node.act(node.now(), receipt, action);
-    let record = |limits: Vec<AdjustedLimit>| {
+    let record = |limits: Vec<AdjustedCounter>| {
         if limits.iter().any(|limit| limit.now.is_none()) {
             rig.pending_adjustments().lock().push((seat, asked));
         }

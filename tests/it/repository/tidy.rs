@@ -62,45 +62,41 @@ fn no_file_name_lists_topics() {
 }
 
 /// The workspace crates that each crate may depend on.
-const EDGES: [(&str, &[&str]); 16] = [
+const EDGES: [(&str, &[&str]); 18] = [
     ("crates/limit", &[]),
+    ("crates/store", &["limit"]),
     ("crates/wire", &["limit"]),
-    ("crates/cluster", &["limit", "wire"]),
     ("crates/tls", &["wire"]),
-    ("crates/node", &["limit", "wire", "cluster", "tls"]),
+    ("crates/cluster", &["limit", "store", "wire"]),
+    ("crates/node", &["limit", "store", "wire", "cluster", "tls"]),
     ("crates/disk", &[]),
     ("crates/envoy", &[]),
-    ("crates/logs", &["limit"]),
+    ("crates/logs", &["limit", "store"]),
     ("crates/api/no-schema", &[]),
     (
         "crates/api",
-        &["limit", "wire", "cluster", "envoy", "no-schema"],
+        &["limit", "store", "wire", "cluster", "envoy", "no-schema"],
     ),
     ("crates/ratelimit", &["limit", "wire", "tls"]),
     (
         "crates/config",
-        &["limit", "cluster", "tls", "node", "envoy", "api"],
+        &["limit", "store", "cluster", "tls", "node", "envoy", "api"],
     ),
     (
         "crates/events",
-        &["limit", "storage", "node", "logs", "api", "config"],
+        &["limit", "disk", "node", "logs", "api", "config"],
+    ),
+    (
+        "crates/server",
+        &[
+            "limit", "wire", "cluster", "node", "disk", "envoy", "api", "config", "events",
+        ],
     ),
     (
         "crates/embedded",
-        &[
-            "limit",
-            "wire",
-            "cluster",
-            "node",
-            "storage",
-            "envoy",
-            "api",
-            "config",
-            "events",
-            "ratelimit",
-        ],
+        &["wire", "api", "config", "server", "ratelimit"],
     ),
-    ("crates/sim", &["limit", "wire", "cluster", "node"]),
+    ("crates/sim", &["limit", "store", "wire", "cluster", "node"]),
     ("bench", &["wire", "ratelimit", "envoy"]),
 ];
 
@@ -171,15 +167,14 @@ fn every_other_crate_says_that_it_is_internal() {
 fn nothing_is_kept_for_old_programs() {
     let mut faults = sources();
     faults.retain(|path| {
-        let is_public = PUBLIC_CRATES
-            .iter()
-            .any(|name| path.starts_with(Path::new(ROOT).join("crates").join(name)));
+        // An embedded node reaches its client through hidden items.
+        let is_client = path.starts_with(Path::new(ROOT).join("crates/ratelimit"));
         let text = fs::read_to_string(path).unwrap();
         let has = |start| {
             text.lines()
                 .any(|line| line.trim_start().starts_with(start))
         };
-        path.ends_with("compat.rs") || has("#[deprecated") || (has("#[doc(hidden") && !is_public)
+        path.ends_with("compat.rs") || has("#[deprecated") || (has("#[doc(hidden") && !is_client)
     });
     assert!(faults.is_empty(), "{faults:#?}");
 }
@@ -199,7 +194,12 @@ fn bincode_stays_at_the_last_release_that_works() {
 
 #[test]
 fn the_pure_crates_depend_on_no_async_runtime() {
-    for package in ["tollgate-limit", "tollgate-wire", "tollgate-cluster"] {
+    for package in [
+        "tollgate-limit",
+        "tollgate-store",
+        "tollgate-wire",
+        "tollgate-cluster",
+    ] {
         assert_builds_without(package, &["tokio ", "quinn", "mio ", "async-std", "smol "]);
     }
 }
@@ -222,6 +222,16 @@ fn an_embedded_node_leaves_out_what_it_does_not_need() {
             "utoipa",
         ],
     );
+}
+
+#[test]
+fn the_client_has_no_counter_store() {
+    assert_builds_without("tollgate-ratelimit --features tower", &["tollgate-store"]);
+}
+
+#[test]
+fn the_program_uses_nothing_of_an_embedded_node() {
+    assert_builds_without("tollgate", &["tollgate-embedded"]);
 }
 
 #[test]

@@ -115,8 +115,7 @@ fn needs_adjust_right<L: Limiter, C>(limiter: &L, request: &Request<'_, C>) -> b
         | Request::Acquire(_)
         | Request::RefundCost(_)
         | Request::Settle { .. }
-        | Request::Pause(..)
-        | _ => true,
+        | Request::Pause(..) => true,
     }
 }
 
@@ -141,9 +140,10 @@ fn dispatch<'a, L: Limiter>(
     now: Nanos,
     request: &Request<'_, impl Borrow<Check<'a>>>,
 ) -> Result<Started, client::Fault> {
-    let receipt_ttl = match request {
-        Request::ReserveFor(_, nanos) => Some(ttl_of(*nanos)?),
-        _ => None,
+    let receipt_ttl = if let Request::ReserveFor(_, nanos) = request {
+        Some(ttl_of(*nanos)?)
+    } else {
+        None
     };
     let handler = Handler {
         timeout,
@@ -208,7 +208,6 @@ fn dispatch<'a, L: Limiter>(
             let settling = receipts::settling(cost, &attributes).map_err(bad_request)?;
             Ok(handler.redeem(receipt, Action::Settle(settling)))
         }
-        _ => Err(unsupported_request()),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Writes responses as frames, and converts errors to the protocol's faults.
 
-use tollgate_limit::{ActionError, AdjustedLimit, CheckError, Decision};
+use tollgate_limit::{ActionError, AdjustedCounter, CheckError, Decision};
 use tollgate_wire::{
     CodecError,
     client::{self, ADJUSTMENTS_VERSION, FaultKind, HTTP_REQUEST_VERSION, Rejection},
@@ -18,7 +18,7 @@ use crate::{
 pub(super) enum Response {
     Answer(Decision),
     Receipted(Decision),
-    Adjusted(Vec<AdjustedLimit>),
+    Adjusted(Vec<AdjustedCounter>),
     Rejected(Rejection),
     Fault(client::Fault),
     Http(Box<HttpOutcome>),
@@ -43,7 +43,7 @@ impl Response {
         }
     }
 
-    pub(super) fn of_adjustment(result: Result<Vec<AdjustedLimit>, ActionError>) -> Self {
+    pub(super) fn of_adjustment(result: Result<Vec<AdjustedCounter>, ActionError>) -> Self {
         match result {
             Ok(limits) => Self::Adjusted(limits),
             Err(ActionError::Used) => Self::Rejected(Rejection::ReceiptUsed),

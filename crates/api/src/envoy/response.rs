@@ -70,13 +70,14 @@ fn status(item: &Item<'_>) -> Status {
     let mut status = Status::default();
     status.set_code(code(item.outcome() == Outcome::OverLimit));
     if let Some(counted) = &item.counted {
-        let mut rate = Rate::default();
-        rate.requests_per_unit = counted.requests_per_unit;
-        rate.unit = counted.unit.into();
-        rate.name = item
-            .limit()
-            .map(|limit| limit.name.clone())
-            .unwrap_or_default();
+        let rate = Rate {
+            requests_per_unit: counted.requests_per_unit,
+            unit: counted.unit.into(),
+            name: item
+                .limit()
+                .map(|limit| limit.name.clone())
+                .unwrap_or_default(),
+        };
         status.current_limit = Some(rate);
         status.limit_remaining = counted.remaining().try_into().unwrap_or(u32::MAX);
         status.duration_until_reset = Some(Duration {

@@ -73,7 +73,6 @@ impl Default for RequestBudget {
 /// Other requests hold the whole budget. Nothing was counted, and the client may retry.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("the node is buffering too many large requests; retry later or send at most 4 KiB")]
-#[non_exhaustive]
 pub struct BudgetExhausted;
 
 /// One buffer's part of a [`RequestBudget`], returned on drop.

@@ -33,7 +33,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> ByteStream for S {}
 
 /// Where a connection comes from. Front ends base their trust on this and never inspect the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Origin {
     /// Who can connect to the listener.
     pub reach: Reach,

@@ -6,7 +6,6 @@ use crate::operator::ProtocolCount;
 
 /// A protocol that clients use, over any transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Protocol {
     /// HTTP/1 and HTTP/2.
     Http,

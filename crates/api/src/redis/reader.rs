@@ -19,7 +19,6 @@ pub type Arguments<'a> = SmallVec<[&'a [u8]; 6]>;
 
 /// Input after which the connection cannot continue. The client's fault.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ProtocolError {
     /// The length of the array is not a number.
     #[error("invalid multibulk length")]

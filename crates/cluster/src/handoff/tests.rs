@@ -233,7 +233,7 @@ fn a_single_node_holds_all_slots() {
     let world = World::new();
     let node = &world.nodes[&name(0)];
     assert_eq!(node.held, SlotSet::all());
-    assert!(node.machine.resolve().holds(SlotId::new(0)));
+    assert!(node.machine.states().holds(SlotId::new(0)));
     assert_eq!(node.machine.poll_timeout(), None::<Nanos>);
 }
 

@@ -118,7 +118,6 @@ pub struct EnvoySettings {
 
 /// Further settings of the front ends.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 #[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct FrontEndOptions {
     /// The token that may reserve, settle, refund, report and hold permits.

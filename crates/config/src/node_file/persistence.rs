@@ -22,7 +22,6 @@ const DEFAULT_DISK_MB: u64 = 4_096;
 
 /// How a node saves its counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PersistenceSettings {
     /// The longest that a change waits for its write.
     pub interval: Duration,

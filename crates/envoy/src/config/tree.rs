@@ -31,7 +31,6 @@ struct Siblings {
 
 /// One item of a `descriptors` list.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Rule {
     /// The keys and values from the top level down, as in `plan=free,user`. At most 256 bytes.
     pub path: String,
@@ -45,7 +44,6 @@ pub struct Rule {
 
 /// A rule's limit.
 #[derive(Debug, Hash)]
-#[non_exhaustive]
 pub struct RateLimit {
     /// The window; `None` if unlimited.
     pub unit: Option<Unit>,
@@ -63,7 +61,6 @@ pub struct RateLimit {
 
 /// The rule that a descriptor's last entry reached.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Match<'a> {
     /// The rule.
     pub rule: &'a Rule,
@@ -75,7 +72,6 @@ pub struct Match<'a> {
 
 /// A descriptor that reaches no rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NoMatch {
     /// How many leading entries matched.
     pub matched: usize,

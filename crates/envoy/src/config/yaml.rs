@@ -23,7 +23,6 @@ const NODE_BYTES: usize = 16;
 /// An invalid configuration file.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{field}: {message}")]
-#[non_exhaustive]
 pub struct LoadError {
     /// The index of the file.
     pub file: usize,

@@ -94,7 +94,6 @@ impl Policy {
 
 /// Why a limit does not select a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Mismatch<'a> {
     /// The attribute that keeps the limit from applying.
     pub attribute: &'a str,

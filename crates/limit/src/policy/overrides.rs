@@ -73,7 +73,6 @@ impl fmt::Display for OverrideId {
 
 /// A validated override, as nodes replicate and save it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Override {
     /// Its id.
     pub id: OverrideId,
@@ -193,7 +192,6 @@ impl Override {
 
 /// An attribute that an override selects checks by.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct OverrideAttribute {
     /// The attribute's name.
     pub name: String,
@@ -228,7 +226,6 @@ pub struct OverrideChange {
 
 /// An override as an operator requests it, before validation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct OverrideSpec {
     /// The policy. `None` means the default policy for a limit, and all policies for a block.
     pub policy: Option<String>,
@@ -285,7 +282,6 @@ impl OverrideSpec {
 
 /// A change of the overrides failed. Except for [`NotSaved`](Self::NotSaved), nothing was changed.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum OverrideError {
     /// A field is invalid.
     #[error("{error}")]

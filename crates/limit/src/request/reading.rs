@@ -9,7 +9,6 @@ use super::{AttributeRules, Repeated, path};
 
 /// What a framework does differently from the node's defaults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 #[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub struct Reading {
     /// The router ignores the case of ASCII letters.
@@ -81,7 +80,6 @@ impl Reading {
 
 /// The settings that a policy file states with their default value, and that therefore override a [`Reading`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 #[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct StatedDefaults {
     /// `ignore_case = []`.

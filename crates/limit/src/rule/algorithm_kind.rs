@@ -4,7 +4,6 @@
 
 /// An algorithm without its parameters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum AlgorithmKind {
     /// `sliding-window`, the default.
     #[default]

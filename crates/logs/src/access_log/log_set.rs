@@ -104,7 +104,6 @@ impl fmt::Display for Location<'_> {
 
 /// Reading had to stop.
 #[derive(Debug, Error)]
-#[non_exhaustive]
 pub enum LogError {
     /// A log or an option is wrong.
     #[error("{0}")]

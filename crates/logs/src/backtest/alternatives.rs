@@ -62,12 +62,12 @@ impl Scale {
         let alternative = (scaled as u64) << 1 | u64::from(self == Self::Twice);
         let mut own = checks.to_vec();
         for check in &mut own {
-            check.ask.key = own_key(check.ask.key, alternative);
+            check.request.key = own_key(check.request.key, alternative);
             if let Some(marker) = &mut check.marker {
                 marker.key = own_key(marker.key, alternative);
             }
             if check.number == scaled {
-                check.ask.rule = self.rule(check.ask.rule);
+                check.request.rule = self.rule(check.request.rule);
             }
         }
         let mut verdicts = own.iter().zip(decide(store, now, &own));

@@ -42,7 +42,6 @@ pub(super) struct Plan {
 
 /// The selected policies cannot be evaluated.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum PlanError {
     /// There is no such policy.
     #[error("unknown policy {name:?}; the file defines: {}", .known.join(", "))]

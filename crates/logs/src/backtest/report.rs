@@ -39,7 +39,6 @@ const SHOWN_TENANTS: usize = 20;
 
 /// The results of a backtest. `Display` renders them as text, and `Serialize` as JSON.
 #[derive(Debug, Serialize)]
-#[non_exhaustive]
 pub struct Report {
     log: LogSummary,
     policies: Vec<PolicyReport>,

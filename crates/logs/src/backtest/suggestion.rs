@@ -53,7 +53,6 @@ const PROXY_ADVICE: &str = "If that is a proxy's address, log the header that ho
 
 /// A suggested policy.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Suggestion {
     /// The policy file.
     pub text: String,

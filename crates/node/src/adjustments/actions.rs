@@ -20,7 +20,7 @@ use std::sync::{Arc, OnceLock};
 use futures_util::future::join_all;
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Action, ActionError, AdjustedLimit, Algorithm, Call, Change, CheckError, CheckRequest, Cost,
+    Action, ActionError, AdjustedCounter, Algorithm, Call, Change, CheckError, CheckRequest, Cost,
     CounterRequest, Decision, KeyHash, Nanos, Receipt, Rule, SpecError,
 };
 
@@ -81,7 +81,7 @@ impl Actions {
         mut receipt: Receipt,
 
         action: Action,
-    ) -> Result<Vec<AdjustedLimit>, ActionError> {
+    ) -> Result<Vec<AdjustedCounter>, ActionError> {
         if matches!(action, Action::Settle(_)) {
             receipt.find_limits(&self.entry_node.policies.load());
         }
@@ -148,7 +148,7 @@ impl Actions {
         now: Nanos,
         request: &CheckRequest<'_>,
     ) -> Result<
-        impl Future<Output = Result<Vec<AdjustedLimit>, ActionError>> + Send + use<>,
+        impl Future<Output = Result<Vec<AdjustedCounter>, ActionError>> + Send + use<>,
         CheckError,
     > {
         debug_assert_eq!(request.call, Call::Refund);
@@ -256,7 +256,7 @@ impl Actions {
         timing: Timing,
         updates: Updates,
         room: impl Into<Option<BacklogRoom>>,
-    ) -> Vec<AdjustedLimit> {
+    ) -> Vec<AdjustedCounter> {
         let mut room = room.into();
         let mut place = || room.as_mut()?.split();
         let applying = updates
@@ -276,7 +276,7 @@ impl Actions {
         timing: Timing,
         update: CounterUpdate,
         room: Option<BacklogRoom>,
-    ) -> AdjustedLimit {
+    ) -> AdjustedCounter {
         let reading = match update.adjustment {
             Some(adjustment) => self.adjust(timing, &update, adjustment, room).await,
             // The check was decided without the owner, so there is no owner's count to show.

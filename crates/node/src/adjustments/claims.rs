@@ -17,7 +17,7 @@ use std::{
 
 use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_limit::{
-    ActionError, AdjustedLimit, AlgorithmSpec, Amount, Attributes, Call, CheckRequest, Cost,
+    ActionError, AdjustedCounter, AlgorithmSpec, Amount, Attributes, Call, CheckRequest, Cost,
     Decider, Decision, Fallback, HashKey, Limit, LimitCheck, LimitSpec, Mode, Nanos, Receipt,
     SpecError, Subject,
 };
@@ -177,7 +177,7 @@ impl UnclaimedAction {
     pub(super) async fn claim_and_apply(
         self,
         actions: Arc<Actions>,
-    ) -> Result<Vec<AdjustedLimit>, ActionError> {
+    ) -> Result<Vec<AdjustedCounter>, ActionError> {
         match actions
             .claims
             .claim(self.timing, &self.receipt, self.lifetime)

@@ -15,7 +15,7 @@ use std::{cmp::Ordering, sync::Arc};
 use smallvec::SmallVec;
 use tollgate_cluster::Adjustment;
 use tollgate_limit::{
-    Action, ActionError, AdjustedLimit, Change, ChargedAt, Cost, Counted, CounterRequest, Ending,
+    Action, ActionError, AdjustedCounter, Change, ChargedAt, Cost, Counted, CounterRequest, Ending,
     LimitCheck, Nanos, Receipt, ReceiptItem, Tenant,
 };
 use tollgate_wire::identity::BootId;
@@ -57,8 +57,8 @@ impl CounterUpdate {
     }
 
     /// The client's response for this counter. Without a `reading`, it shows the update as pending.
-    pub(super) fn response(&self, reading: Option<CounterReading>) -> AdjustedLimit {
-        AdjustedLimit {
+    pub(super) fn response(&self, reading: Option<CounterReading>) -> AdjustedCounter {
+        AdjustedCounter {
             limit: Arc::clone(&self.limit_name),
             rule: self.charge.rule,
             now: reading.as_ref().map(|reading| reading.verdict),

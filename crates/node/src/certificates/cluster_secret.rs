@@ -22,7 +22,6 @@ pub struct ClusterSecret {
 
 /// The text is not a [`ClusterSecret`]. The message never quotes it.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SecretError {
     /// It has this many characters instead of 64.
     #[error("the secret has {0} characters instead of 64 hexadecimal digits")]

@@ -48,7 +48,6 @@ const FRAME_ID: u64 = 0;
 
 /// Why a member's answer is missing. Nothing was changed.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum InspectionError {
     /// The member does not know the query.
     #[error("runs an older release")]

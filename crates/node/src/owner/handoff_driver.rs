@@ -77,7 +77,7 @@ impl HandoffDriver {
 
     /// The state of each slot, which checks read without a lock.
     pub(super) fn slot_states(&self) -> Arc<SlotStates> {
-        self.state.lock().machine.resolve()
+        self.state.lock().machine.states()
     }
 
     /// Applies an event to the state machine and executes the resulting actions.

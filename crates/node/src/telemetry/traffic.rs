@@ -340,11 +340,13 @@ impl Traffic {
     fn report(&self, at: Nanos, steps: Steps) -> TrafficReport {
         let uptime = at.saturating_sub(self.started);
         let (keys_span, keys) = self.hot.busiest(at, RefusalKind::Both);
-        let mut report = TrafficReport::default();
-        report.uptime_ms = uptime.ceil_millis();
-        report.recent_ms = uptime.min(RECENT).ceil_millis();
-        report.keys_ms = keys_span.min(uptime).ceil_millis();
-        report.keys = keys;
+        let mut report = TrafficReport {
+            uptime_ms: uptime.ceil_millis(),
+            recent_ms: uptime.min(RECENT).ceil_millis(),
+            keys_ms: keys_span.min(uptime).ceil_millis(),
+            keys,
+            ..TrafficReport::default()
+        };
         let histories = self.histories.lock();
         let current = Sample {
             at,
@@ -366,9 +368,11 @@ impl Traffic {
         let mut busiest = Vec::new();
         for (policy, name, tally, history) in limits.chain([inline]) {
             let totals = totals_of(tally);
-            let mut counts = LimitCounts::default();
-            counts.recent = history.counts_in_last(RECENT, Sample { at, totals });
-            counts.total = history.counts_in_last(span, Sample { at, totals });
+            let mut counts = LimitCounts {
+                recent: history.counts_in_last(RECENT, Sample { at, totals }),
+                total: history.counts_in_last(span, Sample { at, totals }),
+                ..LimitCounts::default()
+            };
             if counts.total != CheckCounts::default() {
                 (counts.policy, counts.name) = (policy.to_owned(), name.to_owned());
                 busiest.push(counts);

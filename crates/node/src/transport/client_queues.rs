@@ -27,7 +27,6 @@ pub struct ClientStream {
 
 /// A client's stream and the rights in its certificate.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct AuthorizedStream {
     /// The stream.
     pub stream: ClientStream,
@@ -103,7 +102,6 @@ const EXCESSIVE_LOAD: VarInt = VarInt::from_u32(0x107);
 
 /// A client connection that negotiated `h3`.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Http3Connection {
     /// The connection.
     pub connection: Connection,

@@ -15,8 +15,8 @@ use rustls::{
 };
 use tokio::sync::{Notify, mpsc};
 use tollgate_limit::{
-    AlgorithmSpec, Amount, Ask, CheckId, Cost, Decision, Fallback, HashKey, KeyHash, Limit,
-    LimitCheck, LimitSpec, Nanos, NodeId, Outcome, Reason, Verdict,
+    AlgorithmSpec, Amount, CheckId, Cost, CounterRequest, Decision, Fallback, HashKey, KeyHash,
+    Limit, LimitCheck, LimitSpec, Nanos, NodeId, Outcome, Reason, Verdict,
 };
 use tollgate_ratelimit::{Credentials, Fault};
 use tollgate_wire::{
@@ -310,7 +310,7 @@ fn decided(name: &str, window: Nanos, verdict: Verdict) -> LimitCheck {
         ..LimitSpec::new(name, Amount::Fixed(100), algorithm)
     };
     let limit = Limit::inline(spec, &HashKey::new([0; 16])).unwrap();
-    let selection = Ask {
+    let selection = CounterRequest {
         key: KeyHash::from_halves(1, 2),
         rule: *limit.representative_rule().unwrap(),
         cost: Cost::ZERO,

@@ -20,7 +20,7 @@ use crate::{StartError, service::Service};
 /// Delayed responses are released this long after the node begins to leave, even if handoff takes longer.
 const DELAYED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub struct FrontEnds {
+pub(crate) struct FrontEnds {
     front_ends: Vec<Arc<dyn FrontEnd>>,
     listeners: Vec<JoinHandle<()>>,
     socket_files: Vec<SocketFile>,
@@ -71,8 +71,11 @@ impl FrontEnds {
     }
 
     /// Runs a server that has its own source of connections. It must return once it has drained.
-    pub fn spawn<F>(&mut self, name: &'static str, server: impl FnOnce(watch::Receiver<bool>) -> F)
-    where
+    pub(crate) fn spawn<F>(
+        &mut self,
+        name: &'static str,
+        server: impl FnOnce(watch::Receiver<bool>) -> F,
+    ) where
         F: Future<Output = ()> + Send + 'static,
     {
         let serving = self.tasks.watch(name, server(self.draining.subscribe()));

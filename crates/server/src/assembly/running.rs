@@ -3,6 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use tokio::{
+    sync::watch,
     task::spawn_blocking,
     time::{sleep, timeout},
 };
@@ -25,7 +26,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
 pub struct Running {
     pub node: Arc<Node>,
     pub service: Arc<Service>,
-    pub front_ends: FrontEnds,
+    pub(super) front_ends: FrontEnds,
     /// The UDP socket, whose port is free once all its references are gone.
     pub socket: Arc<dyn fmt::Debug + Send + Sync>,
     pub(super) watcher: Arc<Watcher>,
@@ -40,6 +41,17 @@ impl Running {
     pub fn reloader(&self) -> impl Fn() + Send + use<> {
         let watcher = Arc::clone(&self.watcher);
         move || watcher.reload_now()
+    }
+
+    /// Runs a server that has its own source of calls. It must return once its receiver is true and it has drained.
+    pub fn spawn_front_end<F>(
+        &mut self,
+        name: &'static str,
+        server: impl FnOnce(watch::Receiver<bool>) -> F,
+    ) where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.front_ends.spawn(name, server);
     }
 
     /// Leaves the cluster once `stop` completes, an essential task fails, or the cluster is too old to join.

@@ -62,12 +62,14 @@ fn envoy(
     for variable in unsupported_ratelimit_variables() {
         warn!(variable, "ignoring a variable of envoyproxy/ratelimit");
     }
-    let mut options = Options::default();
-    options.charge_only_exceeded = settings.charge_refused == ChargeRefused::Exceeded;
-    options.metadata = settings.metadata;
-    options.open_refunds = file.open_refunds;
-    options.shadow_mode = file.front_ends.envoy_shadow_mode;
-    options.near_limit_ratio = file.front_ends.envoy_near_limit_ratio;
+    let options = Options {
+        charge_only_exceeded: settings.charge_refused == ChargeRefused::Exceeded,
+        metadata: settings.metadata,
+        open_refunds: file.open_refunds,
+        shadow_mode: file.front_ends.envoy_shadow_mode,
+        near_limit_ratio: file.front_ends.envoy_near_limit_ratio,
+        ..Options::default()
+    };
     if options.shadow_mode {
         warn!("envoy.shadow_mode is on: this node refuses no request of Envoy");
     }

@@ -11,7 +11,7 @@ use tollgate_limit::{
     Attributes, CheckRequest, Decision, Limit, LimitCheck, MeteredCheck, Mode, Nanos, Outcome,
     Policies, Reason, Subject,
 };
-use tollgate_limit::{Decision, NowOrLater, text::format_time};
+use tollgate_limit::{NowOrLater, text::format_time};
 use tollgate_node::{Clock as _, Node};
 use tollgate_wire::identity::Phase;
 use tracing::info;

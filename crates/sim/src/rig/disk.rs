@@ -13,7 +13,6 @@ pub struct Disk(Arc<Mutex<State>>);
 
 /// How a disk misbehaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum DiskFault {
     /// Writes fail with this error.
     Fail(io::ErrorKind),

@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 use tollgate_limit::{
-    Action, ActionError, ActualCosts, AdjustedLimit, AlgorithmSpec, Attributes, Call, CheckRequest,
-    Cost, Decision, KeyHash, Mode, Nanos, Receipt, Rule, Subject, Verdict,
+    Action, ActionError, ActualCosts, AdjustedCounter, AlgorithmSpec, Attributes, Call,
+    CheckRequest, Cost, Decision, KeyHash, Mode, Nanos, Receipt, Rule, Subject, Verdict,
 };
 use tollgate_node::{CounterUnreachable, Node};
 
@@ -56,7 +56,7 @@ pub(crate) async fn acquire(node: &Arc<Node>, values: Values<'_>) -> Decision {
     checked.unwrap().resolve().await
 }
 
-pub(crate) type ActionResult = Result<Vec<AdjustedLimit>, ActionError>;
+pub(crate) type ActionResult = Result<Vec<AdjustedCounter>, ActionError>;
 
 pub(crate) async fn act(node: &Arc<Node>, receipt: &Receipt, action: Action) -> ActionResult {
     node.act(node.now(), receipt.clone(), action).await

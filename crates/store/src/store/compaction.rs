@@ -32,7 +32,6 @@ const FAILOVER_ENDS_AFTER: Nanos = Nanos::from_millis(5_000);
 
 /// What a node knows about the other nodes that may have decided its keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ClusterState {
     /// The node has yet to report a state. No series is continued.
     #[default]

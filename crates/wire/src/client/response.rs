@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tollgate_limit::{
-    AdjustedLimit, CheckId, Decision, MAX_LIMITS_PER_POLICY, Nanos, NodeId, Verdict,
+    AdjustedCounter, CheckId, Decision, MAX_LIMITS_PER_POLICY, Nanos, NodeId, Verdict,
 };
 
 use super::{
@@ -135,7 +135,7 @@ pub fn put_receipted(
 ///
 /// # Errors
 /// [`CodecError::TooLarge`] with more limits than a policy can have.
-pub fn put_adjusted(body: &mut Vec<u8>, adjusted: &[AdjustedLimit]) -> Result<(), CodecError> {
+pub fn put_adjusted(body: &mut Vec<u8>, adjusted: &[AdjustedCounter]) -> Result<(), CodecError> {
     let limits = count(adjusted.len())?;
     codec::put(body, &RawReply::Adjusted { limits })?;
     adjusted.iter().try_for_each(|limit| {

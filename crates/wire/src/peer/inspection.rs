@@ -25,7 +25,6 @@ const SHADOW_VARIANT: u8 = 33;
 
 /// An operator's question to a peer, or its answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Inspection {
     /// Requests a [`TrafficReport`].
     ReportTraffic {
@@ -78,7 +77,6 @@ pub struct KeyRefusals {
 
 /// The checks that one node has received from its callers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TrafficReport {
     /// How long the node has been running.
     pub uptime_ms: u64,
@@ -141,7 +139,6 @@ pub struct LimitChecks {
 
 /// Numbers of checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CheckCounts {
     /// Admitted checks.
     pub admitted: u64,
@@ -153,7 +150,6 @@ pub struct CheckCounts {
 
 /// The checks of one limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LimitCounts {
     /// Empty for inline limits, which share one entry.
     pub policy: String,
@@ -167,7 +163,6 @@ pub struct LimitCounts {
 
 /// The estimated checks of one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct KeyCounts {
     /// Empty for an inline limit.
     pub policy: String,

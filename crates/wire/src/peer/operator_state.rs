@@ -18,7 +18,6 @@ const BLOCK_FORMAT: u8 = 1;
 
 /// One entry of the operator state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StateEntry {
     /// An override's id, or a number below [`OverrideId::FIRST`] for a switch.
     pub id: u64,
@@ -30,7 +29,6 @@ pub struct StateEntry {
 
 /// Identifies a write. The greater version wins.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct StateVersion {
     /// The Unix time of the write in milliseconds, or one more than in the version that it replaced if that is greater.
     pub millis: u64,
@@ -42,7 +40,6 @@ pub struct StateVersion {
 
 /// The value of an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum StateValue {
     /// The override was removed or has expired.
     Tombstone,
@@ -54,7 +51,6 @@ pub enum StateValue {
 
 /// A message that replicates the operator state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum StateMessage {
     /// The digest of the sender's entries; 0 if it has none. It has no response.
     Digest(u64),

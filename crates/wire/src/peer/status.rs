@@ -17,7 +17,6 @@ const MAX_TEXT: usize = 253;
 
 /// What a node tells its peers about itself. It has no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct MemberStatus {
     /// The sender's current identity, which gossip would deliver later.
     pub identity: Identity,
@@ -43,7 +42,6 @@ pub struct MemberStatus {
 
 /// A node that disappeared without leaving: it has crashed, or is behind a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Absence {
     /// The node.
     pub node: NodeId,
@@ -59,7 +57,6 @@ pub struct Absence {
 
 /// Slots whose counters were lost with a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Loss {
     /// The member.
     pub node: NodeId,

@@ -29,7 +29,7 @@ fn answer_of(verdicts: impl IntoIterator<Item = (Enforcement, Verdict)>) -> Answ
     });
     let decision = Decision {
         limits: limits.collect(),
-        ..resolve()
+        ..decision()
     };
     let mut body = Vec::new();
     put_decision(&mut body, &decision).unwrap();

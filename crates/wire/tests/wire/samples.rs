@@ -328,7 +328,7 @@ pub(crate) fn charged(rules: &[Rule]) -> Decision {
     });
     Decision {
         limits: limits.collect(),
-        ..resolve()
+        ..decision()
     }
 }
 

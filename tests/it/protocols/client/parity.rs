@@ -153,7 +153,7 @@ async fn over_quic(client: &Client, call: &str, body: &Value) -> Result<Value, C
         "acquire" => {
             return Ok(match client.acquire(&check).await? {
                 Ok(permit) => {
-                    let mut response = decided(permit.resolve());
+                    let mut response = decided(permit.decision());
                     response["permit_id"] = permit.detach().unwrap().as_str().into();
                     response
                 }

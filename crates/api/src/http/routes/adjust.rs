@@ -10,7 +10,7 @@ use axum::{Extension, body::Body, extract::State};
 use bytes::BytesMut;
 use http::{Request, Response, StatusCode, header};
 use serde_json::json;
-use tollgate_limit::{Action, ActionError, AdjustedLimit, CallerTimeout, PauseError};
+use tollgate_limit::{Action, ActionError, AdjustedCounter, CallerTimeout, PauseError};
 
 use super::overrides::json_response;
 use crate::{
@@ -204,7 +204,7 @@ const USUAL_LENGTH: usize = 512;
 
 /// Writes the new state of each limit, after the receipt's field name and text if there is one.
 /// Names of limits and nodes match `[A-Za-z0-9._-]{1,64}` and need no escaping.
-fn render(id: Option<(&str, &str)>, limits: &[AdjustedLimit]) -> Response<ResponseBody> {
+fn render(id: Option<(&str, &str)>, limits: &[AdjustedCounter]) -> Response<ResponseBody> {
     let mut out = BytesMut::with_capacity(USUAL_LENGTH);
     text(&mut out, "{");
     if let Some((member, id)) = id {
@@ -226,7 +226,7 @@ fn render(id: Option<(&str, &str)>, limits: &[AdjustedLimit]) -> Response<Respon
     response
 }
 
-fn write_limit(out: &mut BytesMut, limit: &AdjustedLimit) {
+fn write_limit(out: &mut BytesMut, limit: &AdjustedCounter) {
     text(out, "\"name\":\"");
     text(out, &limit.limit);
     text(out, "\",\"algorithm\":\"");

@@ -268,7 +268,7 @@ async fn target<L: Limiter, O: Operator>(
             Problem::unless_decidable(&policy, &*shared.limiter)?;
             scope.require_loaded(&policy, &policies)?;
             let known = policies.policy(&policy).and_then(|it| it.limit(&limit));
-            let Some(found) = masked.and(known.cloned()) else {
+            let Some(found) = masked.and(known).cloned() else {
                 return Ok(Target::Configured(CounterQuery {
                     policy,
                     limit,

@@ -319,7 +319,7 @@ fn problem(error: OverrideError, is_batch: bool) -> Problem {
         OverrideError::Full => {
             return Problem::new(StatusCode::CONFLICT, error.to_string());
         }
-        OverrideError::CatchingUp | OverrideError::NotSaved(_) | _ => {
+        OverrideError::CatchingUp | OverrideError::NotSaved(_) => {
             return Problem::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string());
         }
     };

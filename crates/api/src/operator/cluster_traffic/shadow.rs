@@ -86,13 +86,17 @@ mod tests {
         let mut report = TrafficReport::default();
         let mut period = PeriodReport::default();
         for (name, refused) in [("trial", 7), ("live", 2)] {
-            let mut limit = LimitCounts::default();
-            limit.name = name.into();
-            limit.total = CheckCounts::new(1, refused, 0);
+            let limit = LimitCounts {
+                name: name.into(),
+                total: CheckCounts::new(1, refused, 0),
+                ..LimitCounts::default()
+            };
             report.limits.push(limit);
-            let mut key = KeyCounts::default();
-            key.limit = name.into();
-            key.refused = refused;
+            let key = KeyCounts {
+                limit: name.into(),
+                refused,
+                ..KeyCounts::default()
+            };
             period.refused.push(RefusedKey {
                 key,
                 ..RefusedKey::default()

@@ -262,7 +262,7 @@ impl World {
             let node = self.nodes.get_mut(&follower).unwrap();
             match delivery {
                 Delivery::ReplicaComplete(slots) => {
-                    node.machine.handle_copied(now, &source, &slots)
+                    node.machine.handle_copied(now, &source, &slots);
                 }
                 Delivery::Final(slots, counts) => {
                     for (slot, numbers) in counts {
@@ -301,7 +301,7 @@ impl World {
     pub(super) fn check(&mut self, which: usize) {
         let slot = SlotId::new(u16::try_from(which % usize::from(COUNTED)).unwrap() * STRIDE);
         let holders = self.nodes.values_mut();
-        let holder = holders.filter(|node| node.machine.resolve().holds(slot));
+        let holder = holders.filter(|node| node.machine.states().holds(slot));
         if let Some(node) = holder.last() {
             self.checks += 1;
             node.counts.entry(slot).or_default().insert(self.checks);
@@ -406,7 +406,7 @@ impl World {
     /// Checks that a node's published states match its store, and records slots with two holders.
     fn observe(&mut self, name: &NodeId) {
         let node = self.nodes.get_mut(name).unwrap();
-        let states = node.machine.resolve();
+        let states = node.machine.states();
         node.held = SlotSet::from_fn(|slot| states.holds(slot));
         let mut decides = SlotSet::from_fn(|slot| states.state(slot) == SlotState::Overdue);
         decides.extend(&node.held);

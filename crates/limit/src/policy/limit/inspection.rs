@@ -25,7 +25,6 @@ const MAX_LISTED: usize = 8;
 
 /// The conditions and tiers of a configured limit. Credentials are masked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LimitDescription {
     /// Its `match`, `except` and `absent` settings, such as `method = GET, HEAD`.
     pub conditions: Vec<String>,

@@ -7,7 +7,7 @@ use std::sync::{
 
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
-    Action, ActionError, ActualCosts, AdjustedLimit, AlgorithmSpec, BanSpec, Call, Change,
+    Action, ActionError, ActualCosts, AdjustedCounter, AlgorithmSpec, BanSpec, Call, Change,
     CheckRequest, Cost, Counted, CounterRequest, DecidedBy, Decision, Ending, Fallback, LimitSpec,
     Mode, Nanos, Outcome, Reason, Receipt, SlotSet,
 };
@@ -20,7 +20,7 @@ use crate::{
     node::Node,
 };
 
-type ActionResult = Result<Vec<AdjustedLimit>, ActionError>;
+type ActionResult = Result<Vec<AdjustedCounter>, ActionError>;
 
 fn user(units: u64) -> LimitSpec {
     limit("user", units, Fallback::LocalFull)

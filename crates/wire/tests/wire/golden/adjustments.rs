@@ -1,6 +1,6 @@
 //! The messages of client protocol versions 2 and 3.
 
-use tollgate_limit::{AdjustedLimit, Nanos, NodeId};
+use tollgate_limit::{AdjustedCounter, Nanos, NodeId};
 use tollgate_wire::client::{
     self, Check, FaultKind, Pairs, Rejection, Request, Response, read_response,
 };
@@ -124,7 +124,7 @@ fn a_receipted_answer_wraps_an_answer_of_version_1() {
 
 #[test]
 fn adjusted_and_pending_limits() {
-    let limit = |now, node| AdjustedLimit {
+    let limit = |now, node| AdjustedCounter {
         limit: "a".into(),
         rule: rule(),
         now,
