@@ -34,12 +34,12 @@ mod call;
 mod check_request;
 mod counter_request;
 mod decision;
+mod deferred;
 mod delay_cap;
 mod direct_counter;
 mod header_rules;
 mod ids;
 mod key;
-mod now_or_later;
 mod policy;
 mod receipt;
 mod request;
@@ -59,13 +59,13 @@ pub use self::{
     check_request::{CallerTimeout, CheckRequest, Subject, TraceContext, Turn},
     counter_request::{Change, CounterRequest, MAX_PAUSE, PauseError},
     decision::{Decision, UnlimitedUsage},
+    deferred::NowOrLater,
     delay_cap::DelayCap,
     direct_counter::{CounterOperation, CounterState, DirectCounter, KeySpace},
     header_rules::{MAX_HEADER_INTEGER, header_window},
     ids::{CheckId, NodeId},
     key::{HashKey, KeyHash, KeyHasher, SHARD_COUNT, SLOT_COUNT, SlotId},
     key::{LimitId, LimitWorth},
-    now_or_later::NowOrLater,
     policy::{
         AlgorithmFields, Decider, FairShare, HASHED_SETTING, LimitCheck, LimitRole, MeteredCheck,
         NetworkList, Overridden, PRIVATE_NETWORKS, RefusalCause, Usage,

@@ -68,7 +68,6 @@ fn envoy(
         open_refunds: file.open_refunds,
         shadow_mode: file.front_ends.envoy_shadow_mode,
         near_limit_ratio: file.front_ends.envoy_near_limit_ratio,
-        
     };
     if options.shadow_mode {
         warn!("envoy.shadow_mode is on: this node refuses no request of Envoy");

@@ -13,7 +13,12 @@ const MINUTE_MS: u64 = 60_000;
 const WINDOW: Nanos = Nanos::from_millis(MINUTE_MS);
 
 fn spec(name: &str) -> LimitSpec {
-    LimitSpec::new(name, Amount::Fixed(100), token_bucket(100))
+    let algorithm = AlgorithmSpec::SlidingWindow {
+        window: WINDOW,
+        slices: 10,
+        hard: false,
+    };
+    LimitSpec::new(name, Amount::Fixed(100), algorithm)
 }
 
 /// The rules of tiers with these limits a minute and bursts, which the checks state.
