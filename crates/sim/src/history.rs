@@ -92,7 +92,7 @@ pub struct Answer {
     /// When the check was decided, if known.
     pub decided: Option<Nanos>,
     /// The result.
-    pub attribution: Response,
+    pub response: Response,
     /// The role of the deciding node.
     pub by: DecidedBy,
     /// The node that decided.
@@ -119,7 +119,7 @@ impl Answer {
     /// The units that were admitted and counted. The kill switch admits without counting.
     #[must_use]
     pub fn admitted(&self) -> u64 {
-        match (self.attribution, self.by) {
+        match (self.response, self.by) {
             (Response::Admitted, DecidedBy::Switch) => 0,
             (Response::Admitted, _counted) => self.cost,
             (

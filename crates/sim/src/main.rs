@@ -125,11 +125,11 @@ fn print_timeline(out: &mut impl Write, key: &str, history: &History) -> io::Res
     let mut lines = Vec::new();
     for it in history.answers.iter().filter(|it| it.key == key) {
         let at = it.answered.unwrap_or(it.asked);
-        let (check, attribution, cost, by) = (it.check, it.attribution, it.cost, it.by.as_str());
+        let (check, response, cost, by) = (it.check, it.response, it.cost, it.by.as_str());
         let degraded = if it.degraded { " degraded" } else { "" };
         let (asked, entry, node) = (millis(it.asked), &it.entry, &it.node);
         let boot = it.boot.0 % 0x1000;
-        lines.push((at, format!("{attribution:?} {cost}, check {check} sent at {asked} to {entry}, by {by} {node}/{boot:03x}{degraded}")));
+        lines.push((at, format!("{response:?} {cost}, check {check} sent at {asked} to {entry}, by {by} {node}/{boot:03x}{degraded}")));
     }
     for it in history.adjustments.iter().filter(|it| it.key == key) {
         lines.push((

@@ -1,6 +1,6 @@
 //! A test rig of production nodes on the simulated network: `n1`, `n2`, … at 10.0.0.1, 10.0.0.2, …
 //!
-//! The rig starts, stops and inspects nodes, and sends them checks ([`request`](self::request::request)), all through their public
+//! The rig starts, stops and inspects nodes, and sends them checks ([`ask`](self::ask::ask)), all through their public
 //! API.
 //!
 //! Invariants: a boot's randomness derives from the run's seed, the seat and the boot's number. Wall time is simulated

@@ -17,7 +17,7 @@
 //! | Id | Bits, from the highest |
 //! | --- | --- |
 //! | Plain | 16 of the [`Author`], 29 of the tick, 1 for a minority, 18 of the store's salt |
-//! | Sum | 5 of [`SUM_TAG`], 1 for a minority, 29 of the first tick, 29 of the last |
+//! | Sum | 5 of `SUM_TAG`, 1 for a minority, 29 of the first tick, 29 of the last |
 //! | Any other, as saved before 0.11.0 | Random. It counts as a plain series of tick 0. |
 
 use std::cmp::Reverse;

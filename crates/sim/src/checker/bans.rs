@@ -23,7 +23,7 @@ pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
         .answers
         .iter()
         .copied()
-        .filter(|it| it.attribution == BANNED);
+        .filter(|it| it.response == BANNED);
     let first_refusal = banned.min_by_key(|it| it.latest());
     violations.extend(first_refusal.and_then(|answer| banned_early(key, &failures, answer)));
 
@@ -33,7 +33,7 @@ pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
         return;
     };
     let ignored = key.answers.iter().find(|it| {
-        it.attribution != BANNED
+        it.response != BANNED
             && since.saturating_add(PROPAGATION) < it.asked
             && it.latest() < first.asked.saturating_add(ban.length)
             && !it.degraded

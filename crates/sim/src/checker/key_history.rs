@@ -61,9 +61,7 @@ impl<'a> KeyHistory<'a> {
         adjustments.sort_by_key(|adjustment| adjustment.asked);
         let holds = history.holds.iter().filter(|held| held.key == name);
         let copies = history.copies.iter().filter(|copied| copied.key == name);
-        let rolled_back = answers
-            .iter()
-            .filter(|it| it.attribution == Response::Given);
+        let rolled_back = answers.iter().filter(|it| it.response == Response::Given);
         let mut key = Self {
             unreplicated: BTreeSet::new(),
             peak_arrivals: peak_arrivals(&answers),

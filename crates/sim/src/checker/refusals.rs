@@ -24,7 +24,7 @@ pub(super) fn check(key: &KeyHistory<'_>, violations: &mut Vec<Violation>) {
     let capacity = key.rule.open_capacity().saturating_sub(key.tolerance);
     for answer in &key.answers {
         let Response::Refused(Reason::LimitExceeded | Reason::QueueFull | Reason::SetAside) =
-            answer.attribution
+            answer.response
         else {
             continue;
         };
@@ -90,7 +90,7 @@ fn charged_before<'a>(
     });
     let reset = reset.map(|adjustment| adjustment.asked).max();
     let charged = move |answer: &&Answer| {
-        let charged = match answer.attribution {
+        let charged = match answer.response {
             Response::Admitted => answer.admitted() > 0,
             Response::Nothing => true,
             Response::Given => {

@@ -76,7 +76,7 @@ fn refunded(key: &KeyHistory<'_>) -> (u64, u64) {
     let rollbacks = key
         .answers
         .iter()
-        .filter(|it| it.attribution == Response::Given);
+        .filter(|it| it.response == Response::Given);
     // No client sees whether a rollback was acknowledged, so any lost message may have caused a repeat.
     let rollbacks = rollbacks.filter(|answer| key.recovery_from_loss(answer.asked).is_some());
     let late = key.history.rollbacks.iter();
@@ -99,7 +99,7 @@ fn bucket_residue(key: &KeyHistory<'_>) -> u64 {
         return 0;
     }
     let by_standby = || key.answers.iter().filter(|it| it.by == DecidedBy::Standby);
-    let rollbacks = by_standby().filter(|it| it.attribution == Response::Given);
+    let rollbacks = by_standby().filter(|it| it.response == Response::Given);
     let rollbacks = rollbacks.fold(1_u64, |sum, it| sum.saturating_add(it.cost));
     let refunded = key
         .adjustments
@@ -177,7 +177,7 @@ const SHORTEST_TIMEOUT: Nanos = Nanos::from_millis(5);
 fn unknown(key: &KeyHistory<'_>) -> u64 {
     let is_in_flight = |answer: &Answer| {
         let timeout = answer.asked.saturating_add(SHORTEST_TIMEOUT);
-        let charges = match answer.attribution {
+        let charges = match answer.response {
             Response::Admitted | Response::Refused(_) => {
                 answer.answered.is_none_or(|at| at >= timeout)
             }

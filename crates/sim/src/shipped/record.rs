@@ -64,9 +64,7 @@ fn answer(
     decision: Option<&LimitCheck>,
 ) -> Option<Answer> {
     let entry = NodeId::new(&response.entry.name())?;
-    let attribution = decision.map_or(Response::Nothing, |decision| {
-        outcome(response, mode, decision)
-    });
+
     Some(Answer {
         check,
         key,
@@ -74,7 +72,9 @@ fn answer(
         asked: response.asked.into(),
         answered: decision.map(|_| response.answered.into()),
         decided: None,
-        attribution,
+        response: decision.map_or(Response::Nothing, |decision| {
+            outcome(response, mode, decision)
+        }),
         by: decision.map_or(DecidedBy::Owner, |decision| decision.decider.reported()),
         node: decision.map_or_else(|| entry.clone(), |decision| decision.node.clone()),
         boot: BootId(decision.map_or(0, |decision| decision.boot)),

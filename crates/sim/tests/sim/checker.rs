@@ -74,7 +74,7 @@ impl Builder {
             asked: at(millis - 1),
             answered: Some(at(millis + 1)),
             decided: Some(at(millis)),
-            attribution: Response::Admitted,
+            response: Response::Admitted,
             by: DecidedBy::Owner,
             node: node(decider),
             boot: BootId(decider),
@@ -89,7 +89,7 @@ impl Builder {
 
     fn refuse(self, millis: u64, cost: u64) -> Self {
         self.admit(millis, cost)
-            .but(|answer| answer.attribution = Response::Refused(Reason::LimitExceeded))
+            .but(|answer| answer.response = Response::Refused(Reason::LimitExceeded))
     }
 
     fn but(mut self, change: impl FnOnce(&mut Answer)) -> Self {
@@ -432,7 +432,7 @@ fn a_check_that_fits_is_never_refused() {
     let soft = || Builder::of(slices(3, 1_000)).admit(1_000, 3);
     soft().refuse(2_099, 1).passes();
     soft().refuse(2_101, 1).violates(refused);
-    let rolled_back = |it: &mut Answer| it.attribution = Response::Given;
+    let rolled_back = |it: &mut Answer| it.response = Response::Given;
     history()
         .admit(1_001, 1)
         .but(rolled_back)
@@ -567,7 +567,7 @@ fn the_final_count_equals_the_admitted_units() {
         .refund(0, 4, 12_000)
         .end(1)
         .violates(lost);
-    let rolled_back = |it: &mut Answer| it.attribution = Response::Given;
+    let rolled_back = |it: &mut Answer| it.response = Response::Given;
     unacknowledged(history())
         .admit(12_000, 1)
         .but(rolled_back)
@@ -602,7 +602,7 @@ fn the_final_count_may_lack_crash_losses_and_include_unanswered_checks() {
         .end(0)
         .passes();
     crash(reported(history())).end(25).violates(lost);
-    let nothing = |it: &mut Answer| it.attribution = Response::Nothing;
+    let nothing = |it: &mut Answer| it.response = Response::Nothing;
     crash(history())
         .admit(10_990, 5)
         .but(nothing)

@@ -404,7 +404,7 @@ fn the_cap_refuses_a_new_override_but_no_change_and_a_joining_node_gets_them_all
             .collect();
         entry.set_overrides(specs).await.unwrap();
         let refused = entry.set_overrides(vec![block("a"), block("b")]).await;
-        assert_eq!(refused, Err(OverrideError::Full));
+        assert_eq!(refused.unwrap_err(), OverrideError::Full);
         let last = set(&entry, block("a")).await;
         set(&entry, lasting(block("a"), HOUR)).await;
         entry.remove_override(last.id).await.unwrap();

@@ -23,7 +23,7 @@ fn a_healthy_cluster_is_exact() {
     // The workload reaches the limits; otherwise the checker would have nothing to judge.
     let refuses = |limit: &str, reason: Reason| {
         let mut answers = history.answers.iter();
-        answers.any(|it| it.key.starts_with(limit) && it.attribution == Response::Refused(reason))
+        answers.any(|it| it.key.starts_with(limit) && it.response == Response::Refused(reason))
     };
     for limit in [
         "lasting/", "quick", "hard", "soft", "log/", "fixed", "token", "permit",

@@ -27,7 +27,7 @@ fn a_ban_needs_enough_failures() {
         let history = history.admit(500, 1);
         check(
             &history
-                .but(|it| it.attribution = Response::Refused(Reason::Banned))
+                .but(|it| it.response = Response::Refused(Reason::Banned))
                 .0,
         )
     };

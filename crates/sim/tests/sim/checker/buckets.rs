@@ -30,7 +30,7 @@ fn a_standbys_unreported_charge_may_remain() {
             window(300_000_000_000),
             100,
         )));
-        let rolled_back = |it: &mut Answer| (it.attribution, it.by) = (Response::Given, by);
+        let rolled_back = |it: &mut Answer| (it.response, it.by) = (Response::Given, by);
         Builder::of(bucket)
             .admit(10_000, 3)
             .answer(11_000, 4, 2)
@@ -38,7 +38,7 @@ fn a_standbys_unreported_charge_may_remain() {
     };
     let refunded = |units| {
         history(DecidedBy::Standby)
-            .but(|it| it.attribution = Response::Admitted)
+            .but(|it| it.response = Response::Admitted)
             .refund(1, units, 12_000)
     };
     refunded(4).end(8).passes();

@@ -10,7 +10,7 @@ fn history() -> Builder {
 fn a_paused_entry_node_may_forward_a_check_when_it_resumes() {
     let asked = |crash| {
         let unanswered = |it: &mut Answer| {
-            (it.attribution, it.answered, it.decided) = (Response::Nothing, None, None);
+            (it.response, it.answered, it.decided) = (Response::Nothing, None, None);
         };
         let history = history().answer(12_000, 1, 1).but(unanswered);
         let entry = history.0.answers[1].entry.clone();
@@ -56,7 +56,7 @@ fn a_node_that_leaves_while_declared_down_hands_nothing_off() {
 
 #[test]
 fn a_rollback_after_a_reset_may_remove_a_later_charge() {
-    let rolled_back = |it: &mut Answer| it.attribution = Response::Given;
+    let rolled_back = |it: &mut Answer| it.response = Response::Given;
     let reset = || {
         let history = Builder::of(log(3, 10_000))
             .answer(1_990, 1, 1)
@@ -100,7 +100,7 @@ fn a_refund_may_apply_twice_only_if_its_entry_node_lost_the_owner() {
 /// Another limit refused the check, and the rollback reached an owner that never had the charge.
 #[test]
 fn a_rollback_at_another_owner_may_remove_another_charge() {
-    let rolled_back = |it: &mut Answer| it.attribution = Response::Given;
+    let rolled_back = |it: &mut Answer| it.response = Response::Given;
     let history = || {
         let history = Builder::of(log(5, 1_000)).held(1, 0, 5_000);
         history
