@@ -2,7 +2,7 @@
 """Compares what a node costs with an earlier binary: under light load, with idle keys or connections, and saturated.
 Also compares the time to detect a crash.
 
-Both binaries run at the same time, on the same CPUs and with the same number of workers. To compare
+Both binaries run at the same time, on the same CPUs. To compare
 two releases, build both with the profile, or both without. All rows take about eight minutes.
 Requires Linux, and wrk for the saturated rows.
 """
@@ -209,7 +209,7 @@ def main() -> None:
     parser.add_argument("binary", help="path of the tollgate binary")
     parser.add_argument("earlier", help="path of the earlier binary")
     parser.add_argument("--only", type=re.compile, default="", help=f"a pattern that selects among {', '.join(rows)}")
-    parser.add_argument("--cpus", type=int, default=1, help="CPUs, and so workers, of each node")
+    parser.add_argument("--cpus", type=int, default=1, help="CPUs of each node")
     parser.add_argument("--rounds", type=int, default=3, help="twice as many for a crash, and one for keys and connections")
     parser.add_argument("--seconds", type=int, default=10, help="length of each measurement under light load")
     parser.add_argument("--keys", type=int, default=1_000_000, help="number of idle keys")

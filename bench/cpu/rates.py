@@ -25,7 +25,6 @@ Side = Callable[[], AbstractContextManager[list[Server]]]
 
 @contextmanager
 def nodes(binary: str, count: int, cpus: int) -> Iterator[list[Server]]:
-    """A node has one worker for each CPU."""
     with servers.with_quota(binary, count, cpus, compare.policies()) as cluster:
         yield [compare.first_node({"nodes": [node]}, compare.check()) for node in cluster["nodes"]]
 
@@ -110,7 +109,7 @@ def main() -> None:
     parser.add_argument("--earlier", help="path of an earlier binary, as the only baseline")
     parser.add_argument("--only", type=re.compile, default="", help="a pattern that selects servers")
     parser.add_argument("--rates", type=int, nargs="+", default=[0, 20, 200, 2000], help="checks per second")
-    parser.add_argument("--cpus", type=int, default=2, help="CPUs, and so workers, of each node")
+    parser.add_argument("--cpus", type=int, default=2, help="CPUs of each node")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=int, default=5, help="length of each measurement, after its warm-up")
     options = parser.parse_args()

@@ -7,6 +7,7 @@ or takes more memory than the manual allows. Nodes and clients share all CPUs. R
 
 import argparse
 import json
+import os
 import re
 import resource
 import subprocess
@@ -51,7 +52,8 @@ class Cluster:
 
 @contextmanager
 def started(binary: str, memory_mb: int) -> Iterator[Cluster]:
-    """A cluster on two CPUs, which gives each node two workers."""
+    """A cluster on two CPUs, with two workers in each node."""
+    os.environ["TOLLGATE_WORKERS"] = "2"
     with tempfile.NamedTemporaryFile("w", suffix=".toml") as policies:
         print(POLICIES, file=policies, flush=True)
         options = (f"--policies={policies.name}", f"--max-memory-mb={memory_mb}")

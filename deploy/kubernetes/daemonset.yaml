@@ -196,6 +196,12 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: spec.nodeName
+            # A worker for each CPU of the container's limit, or else of the host.
+            - name: TOLLGATE_WORKERS
+              valueFrom:
+                resourceFieldRef:
+                  resource: limits.cpu
+                  divisor: "1"
             # A node that restarts in its pod skips the wait for DNS, and `status` says what a stop would lose.
             - name: TOLLGATE_TEMPORARY_DATA_DIR
               value: "true"

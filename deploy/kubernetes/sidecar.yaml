@@ -78,7 +78,6 @@ data:
     secret_file = "/etc/tollgate/cluster/secret"
     seeds = ["dns:tollgate.tollgate.svc:7601"]
     max_memory_mb = 256
-    workers = 1
 
     persistence.interval = "1s"
     persistence.min_window = "1m"
@@ -154,7 +153,7 @@ spec:
         tollgate/cluster: prod
       annotations:
         kubectl.kubernetes.io/default-container: service
-        checksum/node: "daa557fe0c929111"
+        checksum/node: "378f771674fb043e"
     spec:
       automountServiceAccountToken: false
       # Covers 30 s for the service, which stops first, and up to 10 s of handoff.

@@ -81,6 +81,7 @@ impl NodeArguments {
             quic_advertise: self.advertise,
             zone: self.zone.clone(),
             dns_ttl: self.dns_ttl,
+            workers: None,
             log_level: None,
         }
     }

@@ -43,8 +43,6 @@ def start_containers(folder: Path, binary: Path, parents: Sequence[Path] = ()) -
         for number, node in enumerate(nodes.members):
             node.stop(signal.SIGTERM)
             config = Path(node.announcement["config"])
-            # A node that starts with a small limit chooses this by itself.
-            config.write_text("workers = 1\n" + config.read_text().replace("workers = 1\n", ""))
             parent = [f"--cgroup-parent={parents[number].name}", "--cgroupns=private"] if parents else []
             containers.append(docker("run", *options, *parent, image, str(binary), "node", f"--config={config}"))
             cleanup.callback(docker, "rm", "--force", containers[-1])

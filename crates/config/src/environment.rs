@@ -44,6 +44,8 @@ pub struct NodeOverrides {
     pub zone: Option<Zone>,
     /// `TOLLGATE_DNS_TTL`.
     pub dns_ttl: Option<Duration>,
+    /// `TOLLGATE_WORKERS`.
+    pub workers: Option<u8>,
     /// `TOLLGATE_LOG`.
     pub log_level: Option<String>,
 }
@@ -80,6 +82,7 @@ impl NodeOverrides {
             )?,
             zone: or(self.zone, "TOLLGATE_ZONE", values::zone)?,
             dns_ttl: or(self.dns_ttl, "TOLLGATE_DNS_TTL", values::dns_ttl)?,
+            workers: or(self.workers, WORKERS, values::workers)?,
             log_level: or(self.log_level, LOG, log_level)?,
         })
     }
@@ -87,11 +90,14 @@ impl NodeOverrides {
     /// The set variables that the nodes of `tollgate dev` must not inherit.
     pub fn node_variables() -> impl Iterator<Item = OsString> {
         let names = std::env::vars_os().map(|(name, _)| name);
-        names.filter(|name| name.as_encoded_bytes().starts_with(b"TOLLGATE_") && name != LOG)
+        names.filter(|name| {
+            name.as_encoded_bytes().starts_with(b"TOLLGATE_") && name != LOG && name != WORKERS
+        })
     }
 }
 
 const LOG: &str = "TOLLGATE_LOG";
+const WORKERS: &str = "TOLLGATE_WORKERS";
 
 /// The flag's value, or else the variable's.
 fn or<T>(

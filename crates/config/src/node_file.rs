@@ -176,7 +176,7 @@ impl NodeSettings {
         }
     }
 
-    /// Unlike a node of its own, an embedded node has a data directory, persistence, an HTTP port and a pool of workers
+    /// Unlike a node of its own, an embedded node has a data directory, persistence and an HTTP port
     /// only if it is configured to. Without a cluster's secret, it takes a free UDP port.
     ///
     /// # Errors
@@ -192,9 +192,7 @@ impl NodeSettings {
         absent::reject(&source, embedding.absent)?;
         let raw: RawNode = source.parse()?;
         let mut settings = Self::validate(&source, &raw, overrides, Some(embedding))?;
-        if raw.workers.is_none() {
-            settings.workers = 1;
-        }
+
         if overrides.http.is_none() && raw.http.listen.is_none() {
             settings.http_port = None;
             settings.http.advertise.set_port(0);
@@ -251,6 +249,7 @@ impl NodeSettings {
             None => embedding.is_none().then(PersistenceSettings::default),
         };
         ratelimit_variables::require_settings(raw)?;
+        let workers = fields::workers(source, raw.workers.as_ref())?;
         let zone = parsed(source, "zone", raw.zone.as_ref(), values::zone);
         let dns_ttl = parsed(source, "dns_ttl", raw.dns_ttl.as_ref(), values::dns_ttl);
         Ok(Self {
@@ -263,7 +262,7 @@ impl NodeSettings {
             seeds,
             weight: fields::weight(source, raw.weight.as_ref())?,
             min_members: fields::min_members(source, raw.min_members.as_ref())?,
-            workers: fields::workers(source, raw.workers.as_ref())?,
+            workers: environment.workers.unwrap_or(workers),
             max_memory_bytes: fields::max_memory_bytes(source, raw.max_memory_mb.as_ref())?,
             inline_limits: match raw.inline_limits {
                 Some(false) => InlineLimits::Refuse,

@@ -74,6 +74,18 @@ pub fn zone(text: &str) -> Result<Zone, ValueError> {
     })
 }
 
+pub(crate) const MAX_WORKERS: u8 = 64;
+
+/// Kubernetes passes a host's number of CPUs, which may be more than a node can use.
+pub(crate) fn workers(text: &str) -> Result<u8, ValueError> {
+    let count = text.trim().parse::<u32>().ok().filter(|count| *count > 0);
+    let count = count.ok_or_else(|| ValueError {
+        wrong: format!("{text:?} is not a number of threads"),
+        right: "expected a whole number, at least 1",
+    })?;
+    Ok(u8::try_from(count).map_or(MAX_WORKERS, |count| count.min(MAX_WORKERS)))
+}
+
 pub fn dns_ttl(text: &str) -> Result<Duration, ValueError> {
     let ttl = duration::parse(text.trim()).ok().map(Duration::from);
     ttl.filter(|ttl| *ttl <= MAX_DNS_TTL)
@@ -165,6 +177,12 @@ mod tests {
     use tollgate_node::Seed;
 
     use super::{check_log_filter, seed};
+
+    #[test]
+    fn a_large_host_gets_the_most_workers() {
+        let parsed = ["1", "64", "96", "384", "0", "2.5"].map(|text| super::workers(text).ok());
+        assert_eq!(parsed, [Some(1), Some(64), Some(64), Some(64), None, None]);
+    }
 
     #[test]
     fn a_seed_is_a_host_with_an_optional_port() {

@@ -43,6 +43,7 @@ use tollgate_node::{
     Clock as _, EssentialTasks, InlineLimits, Node, TokioClock,
     credentials::{Credentials, Holder, Lifetime},
 };
+use tollgate_wire::peer::health::Finding;
 use tracing::{error, info, warn};
 
 pub(crate) use self::events::require_no_meter;
@@ -87,6 +88,7 @@ pub struct Service {
     leaving: AtomicBool,
     address_warning: Mutex<Option<String>>,
     size_warning: Mutex<Option<String>>,
+    saturation: Mutex<Option<Finding>>,
     pub(crate) cpu_limit: Arc<CgroupCpu>,
     /// When a member last left or restarted, and took its record of refusals with it.
     last_departure: Mutex<Option<Nanos>>,
@@ -123,6 +125,7 @@ impl Service {
             leaving: AtomicBool::new(false),
             address_warning: Mutex::default(),
             size_warning: Mutex::default(),
+            saturation: Mutex::default(),
             cpu_limit: Arc::new(CgroupCpu::new(cgroup::own_directories("cpu"))),
             last_departure: Mutex::default(),
             warning_counts: Arc::default(),

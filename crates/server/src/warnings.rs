@@ -13,6 +13,7 @@ pub(crate) mod duties;
 pub(crate) mod fair_share;
 pub(crate) mod health_report;
 mod redis_commands;
+pub(crate) mod saturation;
 #[cfg(test)]
 mod tests;
 mod unchecked;

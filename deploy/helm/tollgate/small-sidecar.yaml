@@ -1,7 +1,6 @@
 # Values for a service's chart that has Tollgate as a dependency. Pass this file with -f, or copy it into values.yaml.
 # docs/guide/deploy.md says how many keys and checks they hold.
 tollgate:
-  workers: 1
   maxMemoryMb: 32
   resources:
     requests:

@@ -74,7 +74,7 @@ networkConfigMaps: []
 
 # Memory for counters, in MiB. Must be below resources.limits.memory; leave at least 128 MiB of headroom.
 maxMemoryMb: 256
-# Threads that serve checks. 0 keeps the node's default, which follows the host's CPUs. Give a sidecar 1.
+# Threads that serve checks. With 0, a sidecar has one, and any other node one for each CPU.
 workers: 0
 # Extra lines for node.toml, such as `check_deadline_ms = 30`. Write the keys of a table with dots, not under a header:
 # `envoy.shadow_mode = true`. A line replaces the chart's own line for that key.

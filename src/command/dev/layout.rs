@@ -24,8 +24,6 @@ use crate::{
 
 /// The name of the client certificate that is issued with those of the nodes.
 const CLIENT: &str = "client";
-/// In a larger cluster on one host, worker pools would only add context switches.
-const MAX_NODES_WITH_POOL: usize = 5;
 /// The prefix of the fatal error that a node prints when it exits.
 const ERROR_PREFIX: &str = "tollgate:";
 
@@ -176,7 +174,6 @@ fn node_file(
         ("check_deadline_ms", deadline),
         ("forward_timeout_ms", forward),
         ("max_memory_mb", memory),
-        ("workers", (nodes.len() > MAX_NODES_WITH_POOL).then_some(1)),
     ] {
         if let Some(value) = value {
             text.push_str(&format!("{name} = {value}\n"));

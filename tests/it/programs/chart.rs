@@ -189,9 +189,15 @@ fn the_pod_neither_overrides_settings_nor_outgrows_its_data_volume() {
     for (setting, variable) in [
         ("dns_ttl = '2m'", "TOLLGATE_DNS_TTL"),
         ("zone = 'a'", "TOLLGATE_ZONE"),
+        ("workers = 2", "TOLLGATE_WORKERS"),
     ] {
         assert_eq!(named(setting, "/containers/0/env", variable), None);
     }
+    let workers = named("", "/containers/0/env", "TOLLGATE_WORKERS").unwrap();
+    assert_eq!(
+        workers["valueFrom"]["resourceFieldRef"]["resource"],
+        "limits.cpu"
+    );
     let data = |settings| named(settings, "/volumes", "tollgate-data").unwrap()["emptyDir"].take();
     assert_eq!(data(""), json!({}));
     assert_eq!(data("events.webhook = 'http://hook'"), json!({}));

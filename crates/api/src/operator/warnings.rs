@@ -11,8 +11,8 @@ use utoipa::ToSchema;
 pub struct ClusterWarnings {
     /// Most urgent first.
     pub warnings: Vec<ClusterWarning>,
-    /// Findings on limits that may work all the same. All but `degraded`, `large_cluster`, `quota_memory`,
-    /// `not_durable` and `counts_discarded` name a policy. They are not warnings.
+    /// Findings on limits that may work all the same. All but `degraded`, `saturated`, `large_cluster`,
+    /// `quota_memory`, `not_durable` and `counts_discarded` name a policy. They are not warnings.
     pub advice: Vec<ClusterWarning>,
     /// The members that have reported.
     pub members: Vec<MemberPolicies>,

@@ -195,12 +195,10 @@ pub(super) fn weight(source: &Source, raw: Option<&Spanned<Whole>>) -> Result<u8
     })
 }
 
-/// The default is the number of CPUs that the affinity mask and the cgroup quota allow.
 pub(super) fn workers(source: &Source, raw: Option<&Spanned<Whole>>) -> Result<u8, ConfigError> {
-    const MAX: u8 = 64;
-    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    let default = u8::try_from(cpus).unwrap_or(MAX).min(MAX);
-    raw.map_or(Ok(default), |raw| one_to(MAX, source, "workers", raw))
+    raw.map_or(Ok(1), |raw| {
+        one_to(crate::values::MAX_WORKERS, source, "workers", raw)
+    })
 }
 
 pub(super) fn min_members(

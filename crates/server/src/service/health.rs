@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 use tollgate_api::{ClusterView, ClusterWarnings, Operator as _, WarningKind};
 use tollgate_cluster::report::MemberReport;
 use tollgate_limit::{Nanos, NodeId};
@@ -21,6 +21,7 @@ use crate::warnings::{
     certificate_expiry, cluster_size, credit,
     durability::Durability,
     duties, fair_share, health_report, listener_certificate, policy_fingerprints, rejected_files,
+    saturation,
 };
 
 /// Leaves room for the frame's header.
@@ -62,6 +63,21 @@ impl WarningCounts {
 }
 
 impl Service {
+    /// Starts to watch the calling thread, which must be the node's only worker.
+    pub(crate) fn watch_saturation(self: &Arc<Self>) {
+        let service = Arc::downgrade(self);
+        let metrics = Handle::current().metrics();
+        tollgate_node::spawn_boxed(saturation::watch(
+            move || metrics.worker_total_busy_duration(0),
+            move |finding| {
+                service
+                    .upgrade()
+                    .map(|service| *service.saturation.lock() = finding)
+                    .is_some()
+            },
+        ));
+    }
+
     /// Starts to answer the members' queries for this node's health.
     pub(crate) fn share_health(
         self: &Arc<Self>,
@@ -200,6 +216,7 @@ impl Service {
             ));
         }
         findings.extend(self.cpu_limit.warning(now));
+        findings.extend(self.saturation.lock().clone());
         findings
     }
 }

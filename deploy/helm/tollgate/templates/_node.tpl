@@ -155,6 +155,14 @@ env:
   {{- /* Server-side apply rejects a repeated name. */}}
   {{- $extra := dict }}
   {{- range .Values.extraEnv }}{{ $_ := set $extra .name true }}{{ end }}
+  {{- if not (or (eq .Values.mode "sidecar") (int .Values.workers) $extra.TOLLGATE_WORKERS (regexMatch `(?m)^\s*workers\s*=` $settings)) }}
+  # A worker for each CPU of the container's limit, or else of the host.
+  - name: TOLLGATE_WORKERS
+    valueFrom:
+      resourceFieldRef:
+        resource: limits.cpu
+        divisor: "1"
+  {{- end }}
   {{- if not (or (eq .Values.mode "statefulset") $extra.TOLLGATE_TEMPORARY_DATA_DIR (include "tollgate.setting" (list . "data_dir"))) }}
   # A node that restarts in its pod skips the wait for DNS, and `status` says what a stop would lose.
   - name: TOLLGATE_TEMPORARY_DATA_DIR

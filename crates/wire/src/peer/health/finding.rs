@@ -68,6 +68,7 @@ warning_kinds! {
     OlderRelease = "older_release", public: true;
     MemberCap = "member_cap", public: true;
     Degraded = "degraded", public: true;
+    Saturated = "saturated", public: true;
     LargeCluster = "large_cluster", public: true;
     QuotaMemory = "quota_memory", public: true;
     NotDurable = "not_durable", public: true;
@@ -92,6 +93,7 @@ impl WarningKind {
             Self::from_name(name),
             Some(
                 Self::Degraded
+                    | Self::Saturated
                     | Self::LargeCluster
                     | Self::QuotaMemory
                     | Self::NotDurable
