@@ -8,6 +8,7 @@ use std::{
     net::{SocketAddr, UdpSocket},
     pin::Pin,
     sync::Arc,
+    task::{Context, Poll},
     time::Instant,
 };
 
@@ -106,7 +107,10 @@ impl PinnedRuntime {
 
 impl Runtime for PinnedRuntime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
-        self.inner.new_timer(at)
+        Box::pin(ExactTimer {
+            runtime: Arc::clone(&self.inner),
+            timer: self.inner.new_timer(at),
+        })
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
@@ -120,5 +124,25 @@ impl Runtime for PinnedRuntime {
 
     fn now(&self) -> Instant {
         self.inner.now()
+    }
+}
+
+/// A timer that wakes its thread only at its latest deadline.
+///
+/// tokio postpones a timer lazily, and still wakes at the earlier time. quinn postpones its timer whenever a packet is
+/// acknowledged, so each packet would cost a wakeup.
+#[derive(Debug)]
+struct ExactTimer {
+    runtime: Arc<dyn Runtime>,
+    timer: Pin<Box<dyn AsyncTimer>>,
+}
+
+impl AsyncTimer for ExactTimer {
+    fn reset(mut self: Pin<&mut Self>, at: Instant) {
+        self.timer = self.runtime.new_timer(at);
+    }
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        self.timer.as_mut().poll(context)
     }
 }
