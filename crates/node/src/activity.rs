@@ -26,14 +26,14 @@ use crate::{
 const INDIRECT_PROBE_HOPS: u64 = 4;
 /// By this time QUIC repeats its packets so rarely that a new handshake would finish sooner.
 const MAX_HANDSHAKE_PATIENCE: Nanos = Nanos::from_millis(20_000);
-/// The checks that may wait for the task's next timed run. Under more load it runs sooner, and so notices shorter stalls.
-const QUIET_CHECKS: i32 = 32;
 
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
     has_counter_changed: AtomicBool,
     /// How many more checks need not wake the task.
     quiet_checks: AtomicI32,
+    /// What `quiet_checks` began with.
+    granted_checks: AtomicI32,
     wake: Notify,
     /// Its receivers are notified only when it reaches zero.
     leaving_members: watch::Sender<usize>,
@@ -65,15 +65,17 @@ impl Activity {
         }
     }
 
-    /// Promises that the task will run by its timer, well before a new change is due.
-    pub(crate) fn expect_timed_run(&self) {
-        self.quiet_checks.store(QUIET_CHECKS, Ordering::Release);
+    /// Promises that the task will run by its timer before a new change is due. This many checks can wait for that.
+    pub(crate) fn expect_timed_run(&self, checks: i32) {
+        self.granted_checks.store(checks, Ordering::Relaxed);
+        self.quiet_checks.store(checks, Ordering::Release);
     }
 
     /// Whether a counter has changed since the last call. Ends the promise of a timed run.
     pub(crate) fn take_counter_changed(&self) -> bool {
         let left = self.quiet_checks.swap(0, Ordering::AcqRel);
-        self.has_counter_changed.swap(false, Ordering::Relaxed) || (1..QUIET_CHECKS).contains(&left)
+        let granted = self.granted_checks.load(Ordering::Relaxed);
+        self.has_counter_changed.swap(false, Ordering::Relaxed) || (1..granted).contains(&left)
     }
 
     /// Wakes the task for another reason, as when a connection to a peer needs attention.

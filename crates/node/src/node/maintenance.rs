@@ -105,8 +105,11 @@ impl Maintenance {
             self.schedule.last_full_run = now;
             self.schedule.is_idle = !has_link_work && self.schedule.was_woken_by_timer(now);
         }
+        self.schedule.has_peers = node.local.degradation.tokens.has_peers();
         if self.schedule.is_busy(now) {
-            node.local.activity.expect_timed_run();
+            node.local
+                .activity
+                .expect_timed_run(self.schedule.quiet_checks());
         }
         self.schedule.next_window(now, next_send)
     }

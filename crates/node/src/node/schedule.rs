@@ -13,7 +13,8 @@
 //! In a cluster of over three, any wakeup at least 100 ms after the last full run starts another.
 //!
 //! The 50 ms timer also runs under light load, where it costs more than the checks. It is the heartbeat that reveals a
-//! stall: after a longer sleep, a node could miss one in which its standbys have admitted checks.
+//! stall: after a longer sleep, a node could miss one in which its standbys have admitted checks. A node without
+//! peers has no standby, so its timer has 200 ms, which is just enough to find each change before it is due.
 
 use tokio::time::{sleep_until, timeout_at};
 use tollgate_cluster::PING_INTERVAL;
@@ -28,6 +29,10 @@ pub(super) const IDLE_FULL_RUN_INTERVAL: Nanos = Nanos::from_millis(500);
 const BUSY_FOR: Nanos = Nanos::from_millis(300);
 /// Changes become due at multiples of the same interval, so one wakeup serves both.
 const BUSY_INTERVAL: Nanos = Nanos::from_millis(50);
+const LONE_INTERVAL: Nanos = Nanos::from_millis(200);
+/// The checks that may wait for the next timed run. Under more load the task runs sooner, and so notices shorter stalls.
+const QUIET_CHECKS: i32 = 32;
+const LONE_QUIET_CHECKS: i32 = 128;
 
 /// Computes the wakeups in the table at the top of this file.
 #[derive(Debug, Default)]
@@ -38,6 +43,7 @@ pub(super) struct Schedule {
     busy_until: Nanos,
     /// Set by a full run, and cleared by anything that may need the next one soon.
     pub(super) is_idle: bool,
+    pub(super) has_peers: bool,
 }
 
 /// The task sleeps until `deadline`. An event wakes it sooner, but not before `not_before`.
@@ -54,6 +60,13 @@ impl Schedule {
 
     pub(super) fn is_busy(&self, now: Nanos) -> bool {
         now < self.busy_until
+    }
+
+    pub(super) const fn quiet_checks(&self) -> i32 {
+        match self.has_peers {
+            true => QUIET_CHECKS,
+            false => LONE_QUIET_CHECKS,
+        }
     }
 
     pub(super) fn lateness(&self, now: Nanos) -> Nanos {
@@ -81,7 +94,11 @@ impl Schedule {
             deadline = deadline.min(next_send);
         }
         if self.is_busy(now) {
-            let tick = (now.as_nanos() + 1).next_multiple_of(BUSY_INTERVAL.as_nanos());
+            let interval = match self.has_peers {
+                true => BUSY_INTERVAL,
+                false => LONE_INTERVAL,
+            };
+            let tick = (now.as_nanos() + 1).next_multiple_of(interval.as_nanos());
             deadline = deadline.min(Nanos::new(tick));
         }
         let not_before = now.saturating_add(MIN_SLEEP);
@@ -105,5 +122,25 @@ impl Schedule {
             local.stalls.expect_sleep_until(window.not_before);
             sleep_until(clock.instant(window.not_before)).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_node_with_peers_has_a_heartbeat() {
+        let wakeups = [true, false].map(|has_peers| {
+            let mut schedule = Schedule {
+                is_idle: true,
+                has_peers,
+                ..Schedule::default()
+            };
+            let now = Nanos::from_millis(10);
+            schedule.mark_busy(now);
+            schedule.next_window(now, None).deadline.ceil_millis()
+        });
+        assert_eq!(wakeups, [50, 200]);
     }
 }
