@@ -20,6 +20,7 @@
 //! | `atomic_check`, `adjust`, `write` | Checks of one or several limits, adjustments, and the steps that they share |
 //! | `replication` | Exporting, merging, combining and deleting series |
 //! | `compaction` | Background work that frees surplus series, and the cluster states that allow it |
+//! | `copy` | Copying a key to another store, for backtests |
 //! | `summary` | Which shards background work can skip |
 //! | `shard` | The state behind one lock, and insertion within the budget |
 //! | `memory_budget`, `accounts` | The memory that all shards share, and which shard and limit evict next |
@@ -39,6 +40,7 @@ mod bulk_load;
 mod cell;
 mod clock_steps;
 mod compaction;
+mod copy;
 mod eviction;
 mod fair_share;
 mod hash_index;

@@ -49,6 +49,7 @@ use crate::algorithm::sliding_window;
 const HEADER_WORDS: usize = 8;
 
 // Positions in the header.
+const KEY_HIGH: usize = 0;
 const KEY_LOW: usize = 1;
 const META: usize = 2;
 const WINDOW: usize = 3;
@@ -124,6 +125,12 @@ pub(super) fn account_of(cell: &[u64]) -> Account {
 /// Only the table may call this, because it accounts for each limit's memory.
 pub(super) fn set_limit(cell: &mut [u64], limit: LimitId) {
     set_word(cell, LIMIT_ID, limit.0.into());
+}
+
+/// Only for a cell that is not yet in a table's index.
+pub(super) fn set_key(cell: &mut [u64], key: KeyHash) {
+    set_word(cell, KEY_HIGH, key.high());
+    set_word(cell, KEY_LOW, key.low());
 }
 
 /// The cell's hash in the index: the low half of its key.

@@ -109,6 +109,32 @@ impl ShareTables {
         }
     }
 
+    pub(in crate::store) fn contains(&self, key: KeyHash) -> bool {
+        self.0.contains_key(&key)
+    }
+
+    pub(in crate::store) fn copy_of(&self, key: KeyHash) -> Option<Table> {
+        self.0.get(&key).cloned()
+    }
+
+    /// Drops a bucket's table, and gives the bucket `table` if that fits the budget.
+    pub(in crate::store) fn replace(
+        &mut self,
+        budget: &ShareBudget,
+        now: Nanos,
+        key: KeyHash,
+        table: Option<Table>,
+    ) {
+        if let Some(old) = self.0.remove(&key) {
+            budget.release(old.bytes());
+        }
+        if let Some(table) = table
+            && budget.try_take(now, table.bytes())
+        {
+            self.0.insert(key, table);
+        }
+    }
+
     pub(in crate::store) fn remove_idle(&mut self, budget: &ShareBudget, now: Nanos) {
         self.0.retain(|_, table| {
             let is_idle = table.unfaded_memories(now) > IDLE_MEMORIES;
@@ -155,8 +181,8 @@ impl ShareTables {
 }
 
 /// The tenants of one bucket.
-#[derive(Debug)]
-struct Table {
+#[derive(Clone, Debug)]
+pub(in crate::store) struct Table {
     entries: HashTable<Entry>,
     /// The highest use so far. A refund does not lower it.
     highest: f64,

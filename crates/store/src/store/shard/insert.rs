@@ -58,7 +58,7 @@ fn first_version(shard: &Shard, counting_for: Nanos) -> u64 {
     lowest_unused.max(counting_for.as_nanos() / NANOS_PER_MICROSECOND)
 }
 
-/// Adds a cell that is not a total, evicting other cells if necessary. `init` fills it.
+/// Adds a cell that is not a new total, evicting other cells if necessary. `init` fills it.
 pub(in crate::store) fn cell_with(
     shard: &mut Shard,
     now: Nanos,
