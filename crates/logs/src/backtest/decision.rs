@@ -1,10 +1,22 @@
 //! Decides one logged request in a store, and then reports its response as middleware would.
 
+use std::iter;
+
 use tollgate_limit::{
-    Change, Counted, CounterRequest, Ending, Limit, Mode, Nanos, Tenant, Tenants, UseCorrection,
-    Verdict,
+    Algorithm, Change, Cost, Counted, CounterRequest, Ending, KeyHash, Limit, Mode, Nanos, Rule,
+    SlidingLog, Tenant, Tenants, UseCorrection, Verdict, Window,
 };
 use tollgate_store::{Slots, Store};
+
+/// Stands for a refusal by a limit that is decided elsewhere. No request fits it, so it never has a counter.
+const BLOCK: CounterRequest = CounterRequest {
+    key: KeyHash::from_halves(0, 0),
+    rule: Rule::new(Algorithm::SlidingLog(SlidingLog {
+        limit: 0,
+        window: Window::SHORTEST,
+    })),
+    cost: Cost::ONE,
+};
 
 /// One limit's part of a logged request.
 #[derive(Clone, Copy)]
@@ -21,11 +33,44 @@ pub(super) struct LoggedCheck<'a> {
     pub(super) marker: Option<CounterRequest>,
 }
 
-/// Returns a verdict for each check.
-pub(super) fn decide(store: &Store, now: Nanos, checks: &[LoggedCheck<'_>]) -> Vec<Verdict> {
-    let refuses = |check: &LoggedCheck<'_>, verdict: &Verdict| {
-        !verdict.is_allowed() && check.request.rule.is_enforced()
-    };
+/// The kind of limit that refuses a request. Of several, the greatest counts.
+///
+/// The limits of a request affect each other's counters only through this value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Refuser {
+    #[default]
+    Nothing,
+    RequestLimit,
+    /// A limit with `statuses`. A node asks no other limit after such a refusal.
+    ResponseLimit,
+}
+
+impl LoggedCheck<'_> {
+    pub(super) fn refuser(&self, verdict: &Verdict) -> Refuser {
+        if verdict.is_allowed() || !self.request.rule.is_enforced() {
+            Refuser::Nothing
+        } else if self.limit.counts_responses() {
+            Refuser::ResponseLimit
+        } else {
+            Refuser::RequestLimit
+        }
+    }
+
+    /// The keys that the check may write.
+    pub(super) fn keys(&self) -> impl Iterator<Item = KeyHash> {
+        iter::once(self.request.key).chain(self.marker.map(|marker| marker.key))
+    }
+}
+
+/// Returns a verdict for each check. `others` is the result of the request's limits that are not in `checks`.
+pub(super) fn decide(
+    store: &Store,
+    now: Nanos,
+    checks: &[LoggedCheck<'_>],
+    others: Refuser,
+) -> Vec<Verdict> {
+    let refuses =
+        |check: &LoggedCheck<'_>, verdict: &Verdict| check.refuser(verdict) != Refuser::Nothing;
     let of_responses = || {
         checks
             .iter()
@@ -36,10 +81,10 @@ pub(super) fn decide(store: &Store, now: Nanos, checks: &[LoggedCheck<'_>]) -> V
         of_responses()
             .map(|(index, check)| (index, check, store.decide(now, &check.request, Mode::Peek))),
     );
-    // A node asks no other limit after such a refusal.
-    let mode = match peeks
-        .iter()
-        .any(|(_, check, verdict)| refuses(check, verdict))
+    let mode = match others == Refuser::ResponseLimit
+        || peeks
+            .iter()
+            .any(|(_, check, verdict)| refuses(check, verdict))
     {
         true => Mode::Peek,
         false => Mode::Consume,
@@ -49,13 +94,21 @@ pub(super) fn decide(store: &Store, now: Nanos, checks: &[LoggedCheck<'_>]) -> V
             .iter()
             .filter(|check| !check.limit.counts_responses())
     };
-    let requests = Vec::from_iter(of_requests().map(|check| check.request));
+    let mut requests = Vec::from_iter(of_requests().map(|check| check.request));
     let mut tenants = Tenants::new();
     if checks.iter().any(|check| check.tenant.is_some()) {
         tenants.extend(of_requests().map(|check| check.tenant));
     }
-    let mut verdicts = Vec::with_capacity(checks.len());
+    let request_count = requests.len();
+    if others == Refuser::RequestLimit {
+        requests.push(BLOCK);
+        if !tenants.is_empty() {
+            tenants.push(None);
+        }
+    }
+    let mut verdicts = Vec::with_capacity(checks.len() + 1);
     store.decide_group(now, &requests, &tenants, mode, Slots::Any, &mut verdicts);
+    verdicts.truncate(request_count);
     for (index, _, verdict) in peeks {
         verdicts.insert(index, verdict);
     }
@@ -65,7 +118,8 @@ pub(super) fn decide(store: &Store, now: Nanos, checks: &[LoggedCheck<'_>]) -> V
             .zip(&verdicts)
             .filter(|_| mode == Mode::Consume)
     };
-    let is_admitted = !decided().any(|(check, verdict)| refuses(check, verdict));
+    let is_admitted =
+        others == Refuser::Nothing && !decided().any(|(check, verdict)| refuses(check, verdict));
     for (check, verdict) in decided() {
         if let Some(refusal) = check.limit.refusal_to_count(check.request.key, verdict) {
             store.adjust(now, &refusal, Change::Failure);

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use tollgate_limit::{
     Attributes, Call, CheckError, Cost, Counted, CounterRequest, Ending, KeyHash, Limit, Mode,
-    Nanos, Policies, Policy, Rule, Tenant,
+    Nanos, Policies, Rule, Tenant,
 };
 use tollgate_store::{Store, StoreConfig, StoreStats};
 
 use super::{
-    alternatives::Scale,
-    decision::{LoggedCheck, decide},
+    alternatives::{Alternatives, MAX_FORKED_KEYS},
+    decision::{LoggedCheck, Refuser, decide},
     input::Details,
     plan::Plan,
 };
@@ -30,7 +30,7 @@ const CLIENT_CLOSED: u16 = 499;
 pub(super) struct Engine {
     policies: Policies,
     store: Store,
-    alternatives: Store,
+    alternatives: Alternatives,
     /// Whether logged values are used without normalisation.
     pub(super) as_given: bool,
     /// Whether half and twice each limit are left out.
@@ -55,16 +55,18 @@ pub(super) struct Outcome {
     pub(super) refuses: bool,
     /// Whether its response was charged to a limit with a ban and `statuses`, and if so whether that began the ban.
     pub(super) starts_ban: Option<bool>,
-    /// Whether the limit would refuse it at each size in [`Scale::ALL`].
+    /// Whether the limit would refuse it at each size in [`Scale::ALL`](super::alternatives::Scale::ALL).
     pub(super) refused_if_scaled: [bool; 2],
 }
 
 impl Engine {
     pub(super) fn new(policies: Policies) -> Self {
+        // A policy's only limit shares no counter with its alternatives.
+        let may_fork = policies.iter().any(|(_, policy)| policy.limits().len() > 1);
         Self {
             policies,
-            store: new_store(),
-            alternatives: new_store(),
+            store: new_store(STORE_BYTES),
+            alternatives: Alternatives::new(if may_fork { MAX_FORKED_KEYS } else { 0 }),
             as_given: false,
             skips_alternatives: false,
             failure_statuses: Vec::new(),
@@ -109,7 +111,11 @@ impl Engine {
                     .and_then(|status| limit.distinct_marker(&request, status, &attributes)),
             })
         }));
-        let first = outcomes.len();
+        let refused_if_scaled = match self.skips_alternatives {
+            true => Vec::new(),
+            false => self.alternatives.decide(&self.store, now, &checks),
+        };
+        let mut refused_if_scaled = refused_if_scaled.into_iter();
         let is_repeat = |marker| !self.store.decide(now, &marker, Mode::Peek).is_allowed();
         let repeats = Vec::from_iter(
             checks
@@ -117,7 +123,8 @@ impl Engine {
                 .filter(|check| check.marker.is_some_and(is_repeat))
                 .map(|check| check.number),
         );
-        for (check, verdict) in checks.iter().zip(decide(&self.store, now, &checks)) {
+        let verdicts = decide(&self.store, now, &checks, Refuser::Nothing);
+        for (check, verdict) in checks.iter().zip(verdicts) {
             let is_free = match check.limit.counts_responses() {
                 true => check.ending.is_none() || repeats.contains(&check.number),
                 false => check.limit.refunds_responses() && check.ending.is_some(),
@@ -141,13 +148,8 @@ impl Engine {
                 },
                 is_admitted: verdict.is_allowed(),
                 refuses: !verdict.is_allowed() && check.request.rule.is_enforced(),
-                refused_if_scaled: [false; 2],
+                refused_if_scaled: refused_if_scaled.next().unwrap_or_default(),
             });
-        }
-        if !self.skips_alternatives
-            && let Some(outcomes) = outcomes.get_mut(first..).filter(|it| !it.is_empty())
-        {
-            self.check_alternatives(policy, now, &checks, outcomes);
         }
         Ok(attributes)
     }
@@ -172,23 +174,6 @@ impl Engine {
                 Some(Ending::Failure)
             }
             Counted::Failures => (status? < 400).then_some(Ending::Success),
-        }
-    }
-
-    /// Decides a check in every alternative, since it charges their other limits even if the scaled one does not apply.
-    fn check_alternatives(
-        &self,
-        policy: &Policy,
-        now: Nanos,
-        checks: &[LoggedCheck<'_>],
-        outcomes: &mut [Outcome],
-    ) {
-        let limits = policy.limits().iter().enumerate();
-        for (scaled, _) in limits.filter(|(_, limit)| counted_rule(limit).is_some()) {
-            let refused = Scale::ALL.map(|it| it.refuses(&self.alternatives, now, scaled, checks));
-            if let Some(outcome) = outcomes.iter_mut().find(|it| it.limit == scaled) {
-                outcome.refused_if_scaled = refused;
-            }
         }
     }
 
@@ -225,11 +210,11 @@ impl Engine {
     }
 }
 
-pub(super) fn new_store() -> Store {
+pub(super) fn new_store(max_bytes: u64) -> Store {
     Store::new(&StoreConfig {
         // Logged times are already Unix times.
         unix_origin: Nanos::ZERO,
-        max_bytes: STORE_BYTES,
+        max_bytes,
         ..StoreConfig::default()
     })
 }

@@ -6,8 +6,8 @@ use tollgate_limit::{Cost, CounterRequest, KeyHash, Limit, Nanos, Rule, Verdict}
 use tollgate_store::Store;
 
 use super::{
-    decision::{LoggedCheck, decide},
-    engine::new_store,
+    decision::{LoggedCheck, Refuser, decide},
+    engine::{STORE_BYTES, new_store},
 };
 
 /// One store that sees every check: what a cluster is compared with.
@@ -25,7 +25,7 @@ pub struct SelectedLimit {
 
 impl Default for ExactLimiter {
     fn default() -> Self {
-        Self(new_store())
+        Self(new_store(STORE_BYTES))
     }
 }
 
@@ -51,7 +51,7 @@ impl ExactLimiter {
                         marker: None,
                     }),
             );
-        decide(&self.0, unix, &checks)
+        decide(&self.0, unix, &checks, Refuser::Nothing)
             .iter()
             .all(Verdict::is_allowed)
     }

@@ -1,5 +1,7 @@
 //! The engine's decisions on single checks.
 
+mod alternatives;
+
 use tollgate_limit::{
     AlgorithmSpec, Amount, CheckError, ConditionSpec, Cost, CostSpec, HashKey, Limit, LimitSpec,
     Nanos, Policies, SetAsideSpec, TierNumber, TierTable,
