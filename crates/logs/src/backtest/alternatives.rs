@@ -7,7 +7,7 @@
 //! the request's other counters differently. The alternative then *forks* those keys: it copies them, and uses its
 //! copies from then on. It decides only the requests that use one of its own counters.
 //!
-//! Invariant: a key that an alternative shares is in the state that the second backtest would give it.
+//! Invariant: a shared key of an enforced limit is in the state that the second backtest would give it.
 
 use std::{
     cell::{Cell, RefCell},
@@ -106,9 +106,10 @@ impl Alternatives {
                 }
             }
 
-            if refuser != real_refuser && copies.len() < checks.len() {
+            if refuser != real_refuser {
                 copies.clear();
-                for part in shared() {
+                // A shadow limit affects no other limit, so only its own alternatives need its counters.
+                for part in shared().filter(|part| part.check.request.rule.is_enforced()) {
                     self.fork(real, now, part.check, alternative.bit());
                     copies.push(alternative.check(part.check));
                 }

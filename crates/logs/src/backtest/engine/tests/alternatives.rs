@@ -222,6 +222,37 @@ fn check((engine, plans): &(Engine, Plans), now: Nanos, row: &Row) -> Vec<Outcom
     outcomes
 }
 
+/// Compares each decision of the real run and of every alternative with that of a separate engine.
+fn assert_exact(drafts: &[Draft], rows: &[Row], drops_idle_forks: bool) {
+    let alone = |(mut engine, plans): (Engine, Plans)| {
+        engine.skips_alternatives = true;
+        (engine, plans)
+    };
+    let scales: [fn(u64) -> u64; 2] = [|units| units.div_ceil(2), |units| units * 2];
+    let tested = unedited(drafts);
+    let real = alone(unedited(drafts));
+    let alternatives = Vec::from_iter(
+        (0..drafts.len()).map(|limit| scales.map(|scale| alone(edited(drafts, limit, scale)))),
+    );
+    let mut now = Nanos::from_millis(1_700_000_000_000);
+    for (line, row) in rows.iter().enumerate() {
+        now = now.saturating_add(Nanos::from_millis(row.millis_since_previous));
+        if drops_idle_forks {
+            tested.0.alternatives.drop_idle_forks(&tested.0.store, now);
+        }
+        let outcomes = check(&tested, now, row);
+        assert_eq!(decisions(&outcomes), decisions(&check(&real, now, row)));
+        for (limit, pair) in alternatives.iter().enumerate() {
+            let expected = pair.each_ref().map(|alternative| {
+                decisions(&check(alternative, now, row)).contains(&(limit, false))
+            });
+            let outcome = outcomes.iter().find(|outcome| outcome.limit == limit);
+            let refused = outcome.map_or([false; 2], |outcome| outcome.refused_if_scaled);
+            assert_eq!(refused, expected, "limit {limit}, row {line}");
+        }
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
@@ -231,33 +262,7 @@ proptest! {
         rows in vec(rows(), 1..200),
         drops_idle_forks: bool,
     ) {
-        let alone = |(mut engine, plans): (Engine, Plans)| {
-            engine.skips_alternatives = true;
-            (engine, plans)
-        };
-        let scales: [fn(u64) -> u64; 2] = [|units| units.div_ceil(2), |units| units * 2];
-        let tested = unedited(&drafts);
-        let real = alone(unedited(&drafts));
-        let alternatives = Vec::from_iter(
-            (0..drafts.len()).map(|limit| scales.map(|scale| alone(edited(&drafts, limit, scale)))),
-        );
-        let mut now = Nanos::from_millis(1_700_000_000_000);
-        for (line, row) in rows.iter().enumerate() {
-            now = now.saturating_add(Nanos::from_millis(row.millis_since_previous));
-            if drops_idle_forks {
-                tested.0.alternatives.drop_idle_forks(&tested.0.store, now);
-            }
-            let outcomes = check(&tested, now, row);
-            prop_assert_eq!(decisions(&outcomes), decisions(&check(&real, now, row)));
-            for (limit, pair) in alternatives.iter().enumerate() {
-                let expected = pair.each_ref().map(|alternative| {
-                    decisions(&check(alternative, now, row)).contains(&(limit, false))
-                });
-                let outcome = outcomes.iter().find(|outcome| outcome.limit == limit);
-                let refused = outcome.map_or([false; 2], |outcome| outcome.refused_if_scaled);
-                prop_assert_eq!(refused, expected, "limit {}, row {}", limit, line);
-            }
-        }
+        assert_exact(&drafts, &rows, drops_idle_forks);
     }
 }
 
@@ -270,6 +275,27 @@ const fn request(user: &'static str, page: &'static str) -> Row {
         status: "200",
         cost: 1,
     }
+}
+
+/// Half the first limit refuses before the second is asked, so only the real run counts refusals and bans.
+#[test]
+fn an_alternative_forks_if_it_refuses_by_another_kind_of_limit() {
+    let drafts = [
+        Draft {
+            feature: Feature::DistinctStatuses,
+            ..Draft::per_user(2)
+        },
+        Draft {
+            feature: Feature::BanForRefusals,
+            ..Draft::per_user(1)
+        },
+    ];
+    let rows = [0, 9_000, 0, 0, 2_000, 0].map(|millis_since_previous| Row {
+        millis_since_previous,
+        status: "404",
+        ..request("ann", "a")
+    });
+    assert_exact(&drafts, &rows, false);
 }
 
 #[test]
