@@ -12,6 +12,7 @@ use std::{
 use tollgate_envoy::Config;
 
 use super::{
+    change_detector::track,
     error::ConfigError,
     folder::{check_size, unreadable, visible_entries},
     source::{Digest, Source, check_no_pipe, read_text},
@@ -135,7 +136,7 @@ impl EnvoyTexts {
 /// The visible entries of a folder, or none if a symbolic link has already led to it.
 fn list(folder: &Path, visited: &mut HashSet<PathBuf>) -> Result<Vec<PathBuf>, ConfigError> {
     let failed = |error: io::Error| unreadable(folder, error.to_string());
-    if !visited.insert(folder.canonicalize().map_err(failed)?) {
+    if !visited.insert(track(folder, || folder.canonicalize()).map_err(failed)?) {
         return Ok(Vec::new());
     }
     visible_entries(folder)

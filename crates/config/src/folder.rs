@@ -5,17 +5,20 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::ConfigError;
+use super::{ConfigError, change_detector::track};
 
 const MAX_FILES: usize = 4096;
 const MAX_FOLDER_BYTES: usize = 64 << 20;
 
 /// The entries in name order, without hidden ones such as Kubernetes' `..data`. Stops after one too many.
 pub(super) fn visible_entries(folder: &Path) -> Result<Vec<PathBuf>, ConfigError> {
-    let failed = |error: io::Error| unreadable(folder, error.to_string());
+    track(folder, || list(folder)).map_err(|error| unreadable(folder, error.to_string()))
+}
+
+fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
-    for entry in fs::read_dir(folder).map_err(failed)? {
-        let entry = entry.map_err(failed)?;
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
         if !entry.file_name().as_encoded_bytes().starts_with(b".") {
             paths.push(entry.path());
         }

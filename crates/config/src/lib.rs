@@ -12,6 +12,7 @@
     allow(dead_code, unused_imports, reason = "the full build reports these")
 )]
 
+mod change_detector;
 #[cfg(feature = "http-client")]
 mod client_tls;
 mod cluster_file;
@@ -50,13 +51,8 @@ pub use self::envoy_folder::EnvoyTexts;
 pub use self::envoy_folder::SkippedFile;
 #[cfg(feature = "http-client")]
 pub use self::http_client::{NodeUrl, UrlError};
-#[cfg(feature = "http-client")]
 pub use self::{
-    client_tls::ClientTls,
-    http_client::{TlsFailure, client_builder, root_cause},
-    node_file::events::{EventFile, EventSettings, WebhookSettings},
-};
-pub use self::{
+    change_detector::ChangeDetector,
     cluster_file::ClusterFile,
     credential_files::{CredentialFiles, CredentialTexts},
     data_dir::{DataDir, DataDirError},
@@ -79,6 +75,12 @@ pub use self::{
     token_file::{ListenerTokens, TokenFile, TokenText},
     values::{Advertised, NotReachable},
     values::{ValueError, advertised, dns_ttl, listen, node_id, seed, zone},
+};
+#[cfg(feature = "http-client")]
+pub use self::{
+    client_tls::ClientTls,
+    http_client::{TlsFailure, client_builder, root_cause},
+    node_file::events::{EventFile, EventSettings, WebhookSettings},
 };
 
 /// The values of settings that a file omits.

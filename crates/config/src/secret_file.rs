@@ -13,7 +13,7 @@ use tollgate_node::{
     credentials::{CredentialPem, Credentials, Holder},
 };
 
-use super::{ClusterFile, ConfigError, Digest};
+use super::{ClusterFile, ConfigError, Digest, change_detector::track};
 
 const MAX_BYTES: u64 = 16 << 10;
 const MAX_SECRETS: usize = 8;
@@ -34,9 +34,12 @@ pub struct SecretFile {
 impl SecretFile {
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         let mut bytes = Vec::new();
-        File::open(path)
-            .and_then(|file| file.take(MAX_BYTES + 1).read_to_end(&mut bytes))
-            .map_err(|error| invalid(path, format!("cannot read the secret file: {error}")))?;
+        track(path, || {
+            File::open(path)?
+                .take(MAX_BYTES + 1)
+                .read_to_end(&mut bytes)
+        })
+        .map_err(|error| invalid(path, format!("cannot read the secret file: {error}")))?;
         if bytes.len() as u64 > MAX_BYTES {
             return Err(ConfigError::TooLong {
                 file: path.to_owned(),

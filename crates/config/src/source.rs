@@ -14,7 +14,10 @@ use std::{
 use serde::de::DeserializeOwned;
 use tollgate_limit::{HashKey, KeyHash, KeyHasher, SpecError};
 
-use super::error::{ConfigError, Mistake};
+use super::{
+    change_detector::{stop_tracking, track},
+    error::{ConfigError, Mistake},
+};
 
 /// The longest configuration file, in bytes.
 pub(super) const MAX_FILE_BYTES: u64 = 4 << 20;
@@ -140,6 +143,7 @@ impl Source {
 pub fn check_no_pipe(file: &Path) -> Result<(), ConfigError> {
     // A missing file is reported when it is read.
     if fs::metadata(file).is_ok_and(|found| found.file_type().is_fifo()) {
+        stop_tracking();
         return Err(ConfigError::Unreadable {
             file: file.to_owned(),
             reason: "it is a pipe; use a regular file".to_owned(),
@@ -183,11 +187,14 @@ pub(super) fn read_bytes(
         file: file.to_owned(),
         reason: error.to_string(),
     };
-    // Watched files are read twice a second, and most then take a single call.
+    // Most files then take a single call.
     let mut bytes =
         Vec::with_capacity(usize::try_from(expected.min(max_bytes)).unwrap_or(0) + 4096);
-    let open = File::open(file).map_err(unreadable)?;
-    let read = open.take(max_bytes + 1).read_to_end(&mut bytes);
+    let read = track(file, || {
+        File::open(file)?
+            .take(max_bytes + 1)
+            .read_to_end(&mut bytes)
+    });
     if u64::try_from(read.map_err(unreadable)?).unwrap_or(u64::MAX) > max_bytes {
         return Err(ConfigError::TooLong {
             file: file.to_owned(),

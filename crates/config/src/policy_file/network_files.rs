@@ -20,6 +20,7 @@ use tollgate_limit::{AttributeRules, NetworkList};
 use super::{RejectedFile, limit::RawLimit, raw_file::RawFile};
 use crate::{
     ConfigError, DataDir, Digest,
+    change_detector::stop_tracking,
     folder::unreadable,
     network_list::{self, SPLIT},
     source::{Source, decode_lossy, read_bytes},
@@ -28,7 +29,7 @@ use crate::{
 /// The most files that one policy file may name.
 const MAX_FILES: usize = 32;
 const MAX_FILE_BYTES: u64 = 16 << 20;
-/// The most bytes in all files of a policy file or folder. Each poll reads them.
+/// The most bytes in all files of a policy file or folder. A change to one makes the node read all.
 const MAX_TOTAL_BYTES: usize = 128 << 20;
 /// Holds a JSON object with each file as a plain list.
 const SAVED: &str = "last_good_networks";
@@ -195,6 +196,7 @@ impl NetworkFile {
         // Reading a pipe or a terminal would block all reloads.
         let metadata = fs::metadata(path).ok();
         if metadata.as_ref().is_some_and(|found| !found.is_file()) {
+            stop_tracking();
             return Err(unreadable(path, "it is not a regular file"));
         }
         let length = metadata.map_or(0, |found| found.len());
@@ -232,7 +234,7 @@ impl PartialEq for NetworkFile {
 impl Eq for NetworkFile {}
 
 fn names_in(policies: &Source) -> Vec<String> {
-    // This runs at every poll, and most policy files need not be parsed.
+    // This runs at every read, and most policy files need not be parsed.
     let mut keys = policies.text().split('=');
     if !keys.any(|key| {
         key.trim_end_matches([' ', '\t', '"', '\''])

@@ -206,7 +206,7 @@ impl SharedSource {
 }
 
 #[expect(clippy::disallowed_methods, reason = "only schedules the polls")]
-fn now() -> Instant {
+pub(super) fn now() -> Instant {
     Instant::now()
 }
 
