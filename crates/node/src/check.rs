@@ -201,12 +201,12 @@ impl EntryNode {
             may_use_credit: request.call != Call::Reserve && request.turn.is_none(),
             ..self.new_params(now, deadline, request.mode, request.call)
         };
-        let sample = (self.traffic.hot).sample(params.id.number, request, &applied);
+        let draw = self.traffic.hot.draw(params.id.number, &applied);
         let attributes = request.subject.attributes();
         let is_shared = |applied: &LimitCheck| applied.limit.fair_share().is_some();
         if request.receipt_ttl.is_some() || applied.iter().any(is_shared) {
             self.set_terms(attributes, request.receipt_ttl, &mut applied);
-            if sample.is_some() || request.call == Call::Reserve {
+            if draw.is_some() || request.call == Call::Reserve {
                 self.traffic.tenant_names.record(now, attributes, &applied);
             }
         }
@@ -214,12 +214,8 @@ impl EntryNode {
         let bans_for_failures = |check: &LimitCheck| {
             check.rule.ban.is_some() && check.limit.counted() == Counted::Failures
         };
-        let sample = sample.or_else(|| {
-            applied
-                .iter()
-                .any(bans_for_failures)
-                .then(|| Sample::only_for_bans(request, &applied))
-        });
+        let for_bans = (draw.is_none() && applied.iter().any(bans_for_failures))
+            .then(|| Sample::only_for_bans(request, &applied));
         let mut charges_zero = false;
         if params.mode == Mode::Consume {
             for check in &mut applied {
@@ -232,6 +228,10 @@ impl EntryNode {
         let delay_cap = (charges_zero || request.turn.is_some())
             .then(|| DelayCap::shorten(&mut applied, request.turn));
         let checked = start_bans(self.run(params, applied));
+        let sample = match &draw {
+            Some(draw) => self.traffic.hot.sample(now, draw, request, &checked),
+            None => for_bans,
+        };
         let checked = self.observe(checked, Observers { sample, span });
         let Some(delay_cap) = delay_cap else {
             return checked;

@@ -67,7 +67,7 @@ impl Panel {
         Self::key_rates(
             "busiest, last 10 to 20 s",
             &traffic.enforced.hottest,
-            "no checks",
+            "no key was checked twice",
         )
     }
 

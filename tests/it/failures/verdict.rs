@@ -269,6 +269,12 @@ fn shared_and_billed_limits_need_a_flag_and_are_not_charged_without_it() {
     }
     let charged = |node| dev.node(node).get("/v1/traffic").unwrap().body["hottest"].to_string();
     assert_eq!([0, 1, 2].map(charged), ["[]"; 3]);
+    // `hottest` omits a key that was checked only once.
+    for node in 0..3 {
+        let traffic = dev.node(node).get("/v1/traffic").unwrap().body;
+        let mut limits = traffic["limits"].as_array().unwrap().iter();
+        assert!(limits.all(|limit| limit["admitted"] == 0), "{traffic}");
+    }
 
     let load = "--seconds 1 --rate 30 --clients 1";
     for arguments in [

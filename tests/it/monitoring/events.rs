@@ -201,6 +201,9 @@ fn a_query_in_a_key_keeps_customers_apart_and_shows_no_credential() {
                 .unwrap()
                 .is_allowed()
         );
+        // The traffic reports name a key once it recurs.
+        let peek = json!({"attributes": own["attributes"], "peek": true});
+        node.post("/v1/check", peek.to_string()).unwrap();
     }
     let run = |line: &str, code, words: &str| {
         assert_exit(

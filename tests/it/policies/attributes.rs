@@ -113,8 +113,11 @@ fn credentials_are_masked_in_the_traffic_report() {
          key = ['ip', 'header.authorization', 'query.email', 'cookie.lang']",
     );
     let headers = "cookie: lang=d%1Be\nauthorization: Bearer example-secret-0123456789";
-    // Appended to the URL, as Envoy does.
-    assert_eq!(status(&dev, "default/a?email=someone", headers), 200);
+    // A key is reported once it recurs.
+    for _ in 0..2 {
+        // Appended to the URL, as Envoy does.
+        assert_eq!(status(&dev, "default/a?email=someone", headers), 200);
+    }
     let traffic = dev.node(0).get("/v1/traffic").unwrap().text;
     for shown in [
         "ip=127.0.0.1",

@@ -7,9 +7,13 @@
 //! count of 100,000, the stride is 100,000 / 4,096 = 24, rounded up to a power of two: 32. The load may also rise
 //! within a period, so the stride doubles after every [`SAMPLES_PER_PERIOD`] samples.
 //!
+//! Most keys of a quiet node do not recur. A key's first sample, if admitted, therefore goes to [`FirstSamples`] and not
+//! to the sketch. A report adds that sample to the count of a key that the sketch has.
+//!
 //! A report covers the current and the previous period; the [`refusals`] are kept for an hour, and those in shadow mode for a day.
 //! It shows only the mask of a credential. An operator may later ask for the counter of a masked key, so the node remembers its alias.
 
+mod first_samples;
 mod key_name;
 mod refusals;
 
@@ -25,12 +29,14 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tollgate_cluster::report::{HotKey, HotReport};
 use tollgate_limit::{
-    CheckRequest, Decision, DirectCounter, KeyHash, Limit, LimitCheck, Nanos, SpaceSaving, Tracked,
+    CheckRequest, Decision, DirectCounter, KeyHash, Limit, LimitCheck, Nanos, NowOrLater,
+    SpaceSaving, Tracked,
 };
 use tollgate_wire::peer::{KeyCounts, PeriodReport, RefusedKey, TrafficReport};
 
 pub(super) use self::key_name::text_of;
 use self::{
+    first_samples::FirstSamples,
     key_name::{AliasedKey, Aliases, KeyName},
     refusals::{Description, LAST_DAY, LAST_HOUR, Refusals},
 };
@@ -67,6 +73,7 @@ pub(super) enum RefusalKind {
 struct Periods {
     current: Period,
     previous: Period,
+    first_samples: FirstSamples,
     /// The samples since the current period began or the stride last grew.
     samples: u64,
     /// The refusals share the lock of the periods, so that a sample takes only one.
@@ -81,6 +88,8 @@ struct Period {
     started_at: Nanos,
     /// The sketch's own count replaces [`KeyCount::checks`].
     sketch: SpaceSaving<KeyCount>,
+    /// The total weight of the period's samples in [`FirstSamples`].
+    first_weight: u64,
 }
 
 /// The keys of the current and the previous period, most frequent first.
@@ -88,6 +97,12 @@ struct Ranking {
     /// The time that the two periods cover.
     length: Nanos,
     keys: Vec<KeyCount>,
+}
+
+/// A check that is selected for sampling, and whose keys have no names yet.
+pub(crate) struct Draw {
+    applied: Vec<LimitCheck>,
+    weight: u64,
 }
 
 /// A sampled check, with the names of its keys.
@@ -106,6 +121,7 @@ impl Default for HotKeys {
             periods: Mutex::new(Periods {
                 current: Period::default(),
                 previous: Period::default(),
+                first_samples: FirstSamples::default(),
                 samples: 0,
                 enforced: Refusals::new(LAST_HOUR),
                 shadow: Refusals::new(LAST_HOUR),
@@ -117,10 +133,11 @@ impl Default for HotKeys {
 }
 
 impl Sample {
-    /// Builds a key's name only if `known_name` has none that still fits.
+    /// Names the keys of `named`, which are among `applied`. Builds a name only if `known_name` has none that still fits.
     fn new(
         request: &CheckRequest<'_>,
         applied: &[LimitCheck],
+        named: &[&LimitCheck],
         weight: u64,
         known_name: impl Fn(&LimitCheck) -> Option<Arc<KeyName>>,
     ) -> Box<Self> {
@@ -138,31 +155,63 @@ impl Sample {
                 .filter(|name| name.fits(check, attributes, &aliases))
                 .unwrap_or_else(|| Arc::new(KeyName::new(check, attributes, Arc::clone(&aliases))))
         };
-        let names = applied
-            .iter()
-            .map(|check| (check.key, name(check)))
-            .collect();
+        let names = named.iter().map(|check| (check.key, name(check))).collect();
         Box::new(Self { names, weight })
     }
 
     /// Names the keys of a check that represents no traffic, in case one is banned.
     pub(crate) fn only_for_bans(request: &CheckRequest<'_>, applied: &[LimitCheck]) -> Box<Self> {
-        Self::new(request, applied, 0, |_| None)
+        let named: SmallVec<[_; 2]> = applied.iter().collect();
+        Self::new(request, applied, &named, 0, |_| None)
     }
 }
 
 impl HotKeys {
-    /// Returns a sample if the check with this sequence number is selected.
+    /// Returns a draw if the check with this sequence number is selected.
+    pub(crate) fn draw(&self, number: u64, applied: &[LimitCheck]) -> Option<Draw> {
+        let weight = self.weight_if_sampled(number)?;
+        let applied = applied.to_vec();
+        Some(Draw { applied, weight })
+    }
+
+    /// Names the keys that [`record`](Self::record) may need. Returns `None` if nothing is left to record.
+    ///
+    /// A check that is already admitted needs names only for the keys that recur. A pending check may be refused after
+    /// its request is gone, so it needs all of them.
     pub(crate) fn sample(
         &self,
-        number: u64,
+        now: Nanos,
+        draw: &Draw,
         request: &CheckRequest<'_>,
-        applied: &[LimitCheck],
+        checked: &NowOrLater<Decision>,
     ) -> Option<Box<Sample>> {
-        let weight = self.weight_if_sampled(number)?;
-        Some(Sample::new(request, applied, weight, |check| {
-            self.known_name(check)
-        }))
+        let weight = draw.weight;
+        let mut named = SmallVec::<[&LimitCheck; 2]>::new();
+        if let NowOrLater::Now(Decision { limits, .. }) = checked
+            && limits.iter().all(|limit| limit.verdict.is_allowed())
+        {
+            let mut periods = self.periods.lock();
+            periods.rotate(now, &self.stride);
+            named.extend(
+                limits
+                    .iter()
+                    .filter(|limit| !periods.add_if_first(limit.key, weight)),
+            );
+            if named.is_empty() {
+                periods.count_sample(weight, &self.stride);
+                return None;
+            }
+        } else {
+            named.extend(&draw.applied);
+        }
+        let known_name = |check: &LimitCheck| self.known_name(check);
+        Some(Sample::new(
+            request,
+            &draw.applied,
+            &named,
+            weight,
+            known_name,
+        ))
     }
 
     /// The name of a key that is in the sketch, unless a reload has replaced its limit.
@@ -172,7 +221,7 @@ impl HotKeys {
         Arc::ptr_eq(&known.limit, &check.limit).then(|| Arc::clone(&known.name))
     }
 
-    /// Like [`sample`](Self::sample), for a counter that the caller names directly instead of through a policy.
+    /// Draws and names a check of a counter that the caller names directly instead of through a policy.
     pub(crate) fn sample_direct(
         &self,
         number: u64,
@@ -240,6 +289,9 @@ impl HotKeys {
             let Some(limit) = limits.find(|limit| limit.key == key) else {
                 continue;
             };
+            if limit.verdict.is_allowed() && periods.add_if_first(key, weight) {
+                continue;
+            }
             add_to(
                 &mut periods.current.sketch,
                 key,
@@ -256,12 +308,7 @@ impl HotKeys {
                 },
             );
         }
-        periods.samples = periods.samples.saturating_add(1);
-        if periods.samples > SAMPLES_PER_PERIOD {
-            periods.samples = 0;
-            self.stride
-                .store(weight.saturating_mul(2), Ordering::Relaxed);
-        }
+        periods.count_sample(weight, &self.stride);
     }
 
     fn list_bans(&self, now: Nanos, sample: &Sample, decision: &Decision) {
@@ -375,7 +422,7 @@ impl HotKeys {
         periods.shadow_day.expire(now);
     }
 
-    /// Those of the aliases that this node has reported, banned or recently sampled, each with its counter's key.
+    /// Those of the aliases that this node has reported, banned or recently named, each with its counter's key.
     pub(crate) fn resolve(&self, aliases: &[KeyHash]) -> Vec<(KeyHash, KeyHash)> {
         let sampled = self.periods.lock().aliases();
         let reported = self.reported_aliases.lock();
@@ -415,8 +462,15 @@ impl HotKeys {
             add_to(&mut both, tracked.key, KeyCount::of(tracked));
         }
         let length = now.saturating_sub(periods.previous.started_at);
+        let with_first_sample = |tracked: &Tracked<KeyCount>| {
+            let mut key = KeyCount::of(tracked);
+            key.checks = key
+                .checks
+                .saturating_add(periods.first_samples.weight_of(tracked.key));
+            key
+        };
+        let mut keys: Vec<_> = both.iter().map(with_first_sample).collect();
         drop(periods);
-        let mut keys: Vec<_> = both.iter().map(KeyCount::of).collect();
         keys.sort_by(|one, other| {
             let by_name = || one.name.text.cmp(&other.name.text);
             other.checks.cmp(&one.checks).then_with(by_name)
@@ -437,6 +491,25 @@ fn zero_counts(policy: &str, limit: &str, name: Arc<KeyName>) -> KeyCounts {
 }
 
 impl Periods {
+    /// Counts an admitted sample without a name, if it is its key's first. Otherwise it belongs in the sketch.
+    fn add_if_first(&mut self, key: KeyHash, weight: u64) -> bool {
+        let is_first = self
+            .first_samples
+            .insert(key, self.current.started_at, weight);
+        if is_first {
+            self.current.first_weight = self.current.first_weight.saturating_add(weight);
+        }
+        is_first
+    }
+
+    fn count_sample(&mut self, weight: u64, stride: &AtomicU64) {
+        self.samples = self.samples.saturating_add(1);
+        if self.samples > SAMPLES_PER_PERIOD {
+            self.samples = 0;
+            stride.store(weight.saturating_mul(2), Ordering::Relaxed);
+        }
+    }
+
     /// Begins a new period if the current one is over, and sets the stride from its load. Discards its counts if it
     /// began two or more periods ago.
     fn rotate(&mut self, now: Nanos, stride: &AtomicU64) {
@@ -445,8 +518,9 @@ impl Periods {
             return;
         }
         let ended = std::mem::replace(&mut self.current, Period::starting_at(now));
+        let named_weight: u64 = ended.sketch.iter().map(|key| key.count).sum();
         let checks_per_sample =
-            ended.sketch.iter().map(|key| key.count).sum::<u64>() / SAMPLES_PER_PERIOD;
+            named_weight.saturating_add(ended.first_weight) / SAMPLES_PER_PERIOD;
         let next_stride = checks_per_sample.checked_next_power_of_two().unwrap_or(1);
         stride.store(next_stride, Ordering::Relaxed);
         let is_recent = length < PERIOD.saturating_add(PERIOD);
@@ -454,6 +528,7 @@ impl Periods {
             true => ended,
             false => Period::starting_at(now),
         };
+        self.first_samples.expire_before(self.previous.started_at);
         self.samples = 0;
     }
 
@@ -471,6 +546,7 @@ impl Period {
         Self {
             started_at: now,
             sketch: SpaceSaving::new(CAPACITY),
+            first_weight: 0,
         }
     }
 }
@@ -515,7 +591,7 @@ fn add_to(sketch: &mut SpaceSaving<KeyCount>, key: KeyHash, added: KeyCount) {
 #[cfg(test)]
 mod tests {
 
-    use std::sync::Arc;
+    use std::sync::{Arc, atomic::Ordering};
 
     use tollgate_limit::{Fallback, Nanos, Policies};
 
@@ -533,12 +609,67 @@ mod tests {
     async fn a_key_is_named_once_while_it_is_in_the_sketch() {
         let cluster = Cluster::start(1, vec![limit("user", 1_000, Fallback::Deny)]).await;
         let node = &cluster.nodes[0];
+        check(node, node.now(), "often");
         let [first, second] = [(); 2].map(|()| {
             check(node, node.now(), "often");
             node.traffic.hot.rank(node.now()).keys.remove(0)
         });
-        assert_eq!((second.checks, &*second.name.text), (2, "user=often"));
+        assert_eq!((second.checks, &*second.name.text), (3, "user=often"));
         assert!(Arc::ptr_eq(&first.name, &second.name));
+    }
+
+    /// The name, checks and refusals of each reported key.
+    fn counts(node: &Node, now: Nanos) -> Vec<(String, u64, u64)> {
+        let keys = node.traffic.hot.report(now).keys.into_iter();
+        keys.map(|key| (key.name, key.checks, key.refused))
+            .collect()
+    }
+
+    #[tokio::test]
+    async fn a_key_is_reported_once_it_recurs_or_is_refused() {
+        for (allowed, checks, refused) in [(9, 2, 0), (1, 2, 1), (0, 1, 1)] {
+            let cluster = Cluster::start(1, vec![limit("user", allowed, Fallback::Deny)]).await;
+            let node = &cluster.nodes[0];
+            let now = node.now();
+            for _ in 0..checks {
+                assert_eq!(counts(node, now), []);
+                check(node, now, "ann");
+            }
+            assert_eq!(
+                counts(node, now),
+                [("user=ann".to_owned(), checks, refused)]
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn a_first_check_counts_for_as_long_as_its_period() {
+        let cluster = Cluster::start(1, vec![limit("user", 9, Fallback::Deny)]).await;
+        let node = &cluster.nodes[0];
+        let start = node.now();
+        let after = |periods: u64| start.saturating_add(Nanos::new(periods * PERIOD.as_nanos()));
+        check(node, start, "ann");
+        // A report also begins the next period.
+        assert_eq!(counts(node, after(1)), []);
+        check(node, start, "ann");
+        assert_eq!(counts(node, after(1)), [("user=ann".to_owned(), 2, 0)]);
+        assert_eq!(counts(node, after(2)), [("user=ann".to_owned(), 1, 0)]);
+        check(node, start, "ann");
+        assert_eq!(counts(node, after(2)), [("user=ann".to_owned(), 2, 0)]);
+    }
+
+    #[tokio::test]
+    async fn keys_that_never_recur_raise_the_stride() {
+        let cluster = Cluster::start(1, vec![limit("user", 9, Fallback::Deny)]).await;
+        let node = &cluster.nodes[0];
+        let hot = &node.traffic.hot;
+        let now = node.now();
+        for user in 0..5 * SAMPLES_PER_PERIOD / 2 {
+            check(node, now, &user.to_string());
+        }
+        assert_eq!(hot.stride.load(Ordering::Relaxed), 2);
+        hot.report(now.saturating_add(PERIOD));
+        assert_eq!(hot.stride.load(Ordering::Relaxed), 2);
     }
 
     #[tokio::test]
@@ -565,17 +696,14 @@ mod tests {
         for _ in 0..300 {
             check(node, now, "often");
         }
-        check(node, now, &"x".repeat(100));
+        for _ in 0..2 {
+            check(node, now, &"x".repeat(100));
+        }
         let seldom = format!("user={}…", "x".repeat(64));
-        let reported = |now| {
-            let report = node.traffic.hot.report(now);
-            let keys = report.keys.into_iter();
-            let keys = keys.map(|key| (key.name, key.checks, key.refused));
-            keys.collect::<Vec<_>>()
-        };
+        let reported = |now| counts(node, now);
         assert_eq!(
             reported(now),
-            [("user=often".to_owned(), 300, 0), (seldom, 1, 0)]
+            [("user=often".to_owned(), 300, 0), (seldom, 2, 0)]
         );
         // With far more checks than samples, the counts are estimates.
         let many = 20 * SAMPLES_PER_PERIOD;

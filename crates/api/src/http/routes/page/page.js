@@ -183,7 +183,7 @@ function showKeys(traffic, bans) {
         Boolean(key.blocked && block) && element("div.actions", removeButton(block)),
         Boolean(limit && attributes) && keyActions({ ...limit, attributes, tier: key.tier, block, isBanned })),
     ];
-  }), isByRefusals ? `No key ${isShadow ? "would have been" : "was"} refused in the last ${period}.` : "There were no checks.");
+  }), isByRefusals ? `No key ${isShadow ? "would have been" : "was"} refused in the last ${period}.` : "No key was checked twice.");
   setText(byId("keys-help"), isByRefusals ? "Estimated. Select a key to look it up." : "Estimated over the last 10 to 20 seconds.");
   byId("all-keys").hidden = keys.length <= SHOWN.keys;
   setText(byId("all-keys"), choices.allKeys ? "Show fewer" : `Show ${keys.length}`);
