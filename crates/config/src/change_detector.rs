@@ -18,8 +18,6 @@ use std::{
 
 /// The longest tick of a file system's timestamps, which is FAT's.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
-/// The file systems on which `stat` is known to be current. Others, such as NFS, may use a cache until a file is opened.
-const LOCAL_FILE_SYSTEMS: [&str; 7] = ["btrfs", "ext3", "ext4", "overlay", "tmpfs", "xfs", "zfs"];
 
 type Versions = Vec<(PathBuf, Version)>;
 
@@ -35,7 +33,7 @@ pub struct ChangeDetector {
     /// When a read first found `versions` again.
     repeated_at: Option<Instant>,
     /// Set once `versions` can be trusted.
-    mounts: Option<Mounts>,
+    is_settled: bool,
 }
 
 impl ChangeDetector {
@@ -50,7 +48,7 @@ impl ChangeDetector {
                 ..Self::default()
             };
         } else if now >= *self.repeated_at.get_or_insert(now) + SETTLE_TIME {
-            self.mounts = Some(Mounts::read());
+            self.is_settled = true;
         }
         content
     }
@@ -58,15 +56,14 @@ impl ChangeDetector {
     /// Whether another read would return the same as the last. False while any of the files is missing or unreadable.
     #[must_use]
     pub fn is_unchanged(&self) -> bool {
-        let (Some(versions), Some(mounts)) = (&self.versions, &self.mounts) else {
+        let (Some(versions), true) = (&self.versions, self.is_settled) else {
             return false;
         };
         versions.iter().all(|(path, version)| {
             let is_same = |metadata| Version::of(metadata) == Some(*version);
-            // `stat` comes first, because opening a pipe would block.
+            // NFS may answer `stat` from its cache until the file is opened. Opening a pipe would block.
             is_same(fs::metadata(path))
-                && (!mounts.may_cache(version.device)
-                    || is_same(File::open(path).and_then(|file| file.metadata())))
+                && is_same(File::open(path).and_then(|file| file.metadata()))
         })
     }
 }
@@ -114,45 +111,6 @@ impl Version {
     }
 }
 
-/// Tells which files must be opened for current metadata. That takes three more system calls than `stat` alone.
-#[derive(Debug)]
-struct Mounts {
-    /// The devices that are not among [`LOCAL_FILE_SYSTEMS`]. `None` if the system does not list its mounts.
-    other_devices: Option<Vec<u64>>,
-}
-
-impl Mounts {
-    fn read() -> Self {
-        match fs::read("/proc/self/mountinfo") {
-            Ok(bytes) => Self::parse(&String::from_utf8_lossy(&bytes)),
-            Err(_) => Self {
-                other_devices: None,
-            },
-        }
-    }
-
-    fn parse(mountinfo: &str) -> Self {
-        let other_device = |line: &str| {
-            let file_system = line.split_once(" - ")?.1.split(' ').next()?;
-            let (major, minor) = line.split(' ').nth(2)?.split_once(':')?;
-            let major: u64 = major.parse().ok()?;
-            let minor: u64 = minor.parse().ok()?;
-            // Linux's `makedev`.
-            let device = ((minor & !0xff) << 12) | (major << 8) | (minor & 0xff);
-            (!LOCAL_FILE_SYSTEMS.contains(&file_system)).then_some(device)
-        };
-        Self {
-            other_devices: Some(mountinfo.lines().filter_map(other_device).collect()),
-        }
-    }
-
-    /// A device without a mount of its own is local: it is a subvolume of Btrfs, or a layer of an overlay.
-    fn may_cache(&self, device: u64) -> bool {
-        let devices = self.other_devices.as_ref();
-        devices.is_none_or(|devices| devices.contains(&device))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::{
@@ -166,7 +124,7 @@ mod tests {
 
     use tempfile::{TempDir, tempdir, tempfile};
 
-    use super::{ChangeDetector, Mounts, SETTLE_TIME, Version, track};
+    use super::{ChangeDetector, SETTLE_TIME, Version, track};
     use crate::{FolderTexts, PolicyText, SecretFile, check_no_pipe, source::read_text};
 
     const POLICIES: &str =
@@ -313,25 +271,10 @@ mod tests {
         let folder = policy_folder();
         let file = folder.path().join("a.toml");
         let read = || check_no_pipe(&file).and_then(|()| read_text(&file));
-        let mut detector = settled(read);
-        detector.mounts = Some(Mounts {
-            other_devices: None,
-        });
+        let detector = settled(read);
         assert!(detector.is_unchanged());
         make_pipe(&file).unwrap();
         assert!(!detector.is_unchanged());
         assert!(!settled(read).is_unchanged());
-    }
-
-    #[test]
-    fn only_files_on_other_file_systems_are_opened() {
-        let mounts = Mounts::parse(
-            "29 1 259:2 / / rw,relatime shared:1 - ext4 /dev/nvme0n1p2 rw\n\
-             61 29 0:53 / /mnt/a rw - nfs4 files:/a rw,vers=4.2\n\
-             62 29 0:300 / /mnt/b rw shared:7 master:2 - fuse.sshfs files:/b rw\n",
-        );
-        let devices = [0x1_0302, 53, 0x10_002c, 54];
-        let may_cache = devices.map(|device| mounts.may_cache(device));
-        assert_eq!(may_cache, [false, true, true, false]);
     }
 }
