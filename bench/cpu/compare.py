@@ -114,6 +114,7 @@ class Server:
     admits: bool = True
     connections: int = CONNECTIONS
     script: str = WRK_SCRIPT
+    host: str = "127.0.0.1"
 
     def saturate(self, seconds: int) -> int:
         """Sends as fast as the server responds, and returns the number of checks."""
@@ -139,7 +140,7 @@ class Server:
         return self.request.replace(KEY, f"10.{100 + key // 10000}.{100 + key // 100 % 100}.{100 + key % 100}").encode()
 
     def connect(self) -> socket.socket:
-        return socket.create_connection(("127.0.0.1", self.port))
+        return socket.create_connection((self.host, self.port))
 
     def send(self, key: int) -> bytes:
         with self.connect() as connection:
@@ -268,6 +269,32 @@ def like_for_like(replicas: int = 0) -> Iterator[Server]:
 
 def has_synchronised(replica: int) -> bool:
     return "master_link_status:up" in servers.redis_client("redis-cli", replica, "INFO", "replication")
+
+
+@dataclass
+class RedisPort(Redis):
+    """A node's Redis port. Its saturating load has pipelines of 16."""
+
+    http: str = ""
+
+    def saturate(self, seconds: int) -> int:
+        before = servers.metric(self.http, "tollgate_limit_checks_total")
+        command = f"timeout {seconds} redis-benchmark -p {self.port} -P 16 -c 16 -r {self.keys} -n {LIMIT}"
+        arguments = [*command.split(), *self.request.replace(KEY, "__rand_int__").split()]
+        subprocess.run(servers.pinned(servers.CPUS[-1:], *arguments), capture_output=True, check=False)
+        return int(servers.metric(self.http, "tollgate_limit_checks_total") - before)
+
+
+def redis_port(cluster: servers.Cluster) -> Server:
+    node = cluster["nodes"][0]
+    pids, port = [member["pid"] for member in cluster["nodes"]], int(node["redis"].rsplit(":")[-1])
+    return RedisPort(pids, port, f"CL.THROTTLE {KEY} 9999 1 60\r\n", http=node["http"])
+
+
+@contextmanager
+def with_pipelines(binary: str, nodes: int) -> Iterator[Server]:
+    with servers.with_quota(binary, nodes) as cluster:
+        yield redis_port(cluster)
 
 
 def policies(limit: int = LIMIT, settings: str = 'window = "1m"') -> str:
@@ -418,6 +445,8 @@ def comparisons_with_earlier(binary: str, earlier: str) -> dict[str, dict[str, t
         request = request.replace("\r\n", "\r\ntollgate-withdraw: if-direct\r\nconnection: keep-alive, tollgate\r\n", 1)
         for nodes in (1, 3):
             sides[f"{name}, {nodes} node(s)"] = partial(tollgate, nodes=nodes, request=request)
+    for nodes in (1, 3):
+        sides[f"pipelines of 16, {nodes} node(s)"] = partial(with_pipelines, nodes=nodes)
     sides["three without withdrawal"] = partial(tollgate, nodes=3)
     sides["minimal response"] = partial(tollgate, request=MINIMAL_CHECK)
     sides["refused flood"] = partial(tollgate, **REFUSED_FLOOD)

@@ -17,16 +17,32 @@ from pathlib import Path
 from statistics import median, quantiles
 
 import compare
-from compare import Server
-from harness import servers
+from compare import KEY, Server
+from harness import fleet, servers
 
 Side = Callable[[], AbstractContextManager[list[Server]]]
+# The most nodes that `tollgate dev` of 0.10.0 starts with default settings.
+MAX_DEV_NODES = 5
+INTERFACES: dict[str, Callable[[servers.Cluster], Server]] = {
+    "check": partial(compare.first_node, request=compare.check()),
+    "check-request": partial(compare.first_node, request=compare.CHECK_REQUEST),
+    "forward-auth": partial(compare.first_node, request=compare.FORWARD_AUTH),
+    "batch": partial(compare.first_node, request=compare.post("/v1/checks", {"checks": [{"attributes": {"ip": KEY}}] * 4})),
+    "redis": compare.redis_port,
+}
 
 
 @contextmanager
-def nodes(binary: str, count: int, cpus: int) -> Iterator[list[Server]]:
-    with servers.with_quota(binary, count, cpus, compare.policies()) as cluster:
-        yield [compare.first_node({"nodes": [node]}, compare.check()) for node in cluster["nodes"]]
+def nodes(binary: str, count: int, options: argparse.Namespace) -> Iterator[list[Server]]:
+    if count <= MAX_DEV_NODES:
+        with servers.with_quota(binary, count, options.cpus, compare.policies()) as cluster:
+            yield [INTERFACES[options.interface]({"nodes": [node]}) for node in cluster["nodes"]]
+        return
+    with fleet.empty_fleet(binary, options.cpus, "[persistence]\n") as large:
+        (large.folder / "policies.toml").write_text(compare.policies())
+        large.start(range(count))
+        large.settle()
+        yield [Server([it.process.pid], fleet.PORT, compare.check(), host=it.host) for it in large.members.values()]
 
 
 @contextmanager
@@ -80,16 +96,16 @@ def sides(options: argparse.Namespace) -> dict[str, Side]:
         "Like-for-like Redis and a replica": partial(single, partial(compare.like_for_like, 1)),
     }
     for name, count in [("One node", 1), ("Three nodes", 3)]:
-        found[name] = partial(nodes, options.binary, count, options.cpus)
+        found[name] = partial(nodes, options.binary, count, options)
     return {name: side for name, side in found.items() if options.only.search(name)}
 
 
 def compare_with_earlier(options: argparse.Namespace) -> None:
     """Loads both binaries at once, because the host's speed drifts by more than they differ."""
-    for count in [1, 3] * options.rounds:
+    for count in options.nodes * options.rounds:
         with (
-            nodes(options.binary, count, options.cpus) as new,
-            nodes(options.earlier, count, options.cpus) as old,
+            nodes(options.binary, count, options) as new,
+            nodes(options.earlier, count, options) as old,
             ThreadPoolExecutor(1) as pool,
         ):
             for rate in sorted(options.rates, reverse=True):
@@ -110,6 +126,8 @@ def main() -> None:
     parser.add_argument("--only", type=re.compile, default="", help="a pattern that selects servers")
     parser.add_argument("--rates", type=int, nargs="+", default=[0, 20, 200, 2000], help="checks per second")
     parser.add_argument("--cpus", type=int, default=2, help="CPUs of each node")
+    parser.add_argument("--nodes", type=int, nargs="+", default=[1, 3], help="the sizes to compare with --earlier")
+    parser.add_argument("--interface", choices=INTERFACES, default="check", help=f"for up to {MAX_DEV_NODES} nodes")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=int, default=5, help="length of each measurement, after its warm-up")
     options = parser.parse_args()

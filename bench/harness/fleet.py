@@ -68,7 +68,7 @@ class Fleet:
         for number in numbers:
             config = self.folder / f"n{number}.toml"
             config.write_text(
-                f'node_id = "n{number}"\ndata_dir = "n{number}"\nsecret_file = "secret"\nworkers = 1\n'
+                f'node_id = "n{number}"\ndata_dir = "n{number}"\nsecret_file = "secret"\n'
                 f"seeds = {[f'{host(seed)}:{PORT}' for seed in range(SEEDS)]}\n"
                 f'[http]\nlisten = "{host(number)}:{PORT}"\n[quic]\nlisten = "{host(number)}:{PORT}"\n{self.settings}'
             )
