@@ -197,7 +197,7 @@ fn verdict(check: &LimitCheck) -> TappedLimit {
         }
         (None, _) => counted(true, check.verdict.remaining),
     };
-    if !check.rule.is_enforced() {
+    if lifted_by.is_none() && !check.rule.is_enforced() {
         summary.push_str(", in shadow mode");
     }
     if check.degraded {
@@ -219,4 +219,20 @@ pub(super) fn counted(admits: bool, remaining: u64) -> String {
 
 pub(super) fn shorten(text: impl Display) -> String {
     tollgate_limit::text::shorten(&text.to_string(), MAX_TEXT_CHARS)
+}
+
+#[cfg(test)]
+mod tests {
+    use tollgate_limit::{Decider, Enforcement};
+
+    use crate::fakes::FakeLimiter;
+
+    #[test]
+    fn a_lifted_limit_is_not_in_shadow_mode() {
+        let mut check = FakeLimiter::new().decided("api", "per-key");
+        check.rule.enforcement = Enforcement::Shadow;
+        assert!(super::verdict(&check).summary.ends_with(", in shadow mode"));
+        check.decider = Decider::Override;
+        assert_eq!(super::verdict(&check).summary, "an override lifts it");
+    }
 }
