@@ -205,9 +205,7 @@ impl Startup {
         watches.splice(..0, watch_files(file, &self.tls, &service, data.as_ref()));
         let watcher = Arc::new(Watcher::start(watches)?);
         service.share_health(file.min_members, Durability::of(file));
-        if file.workers == 1 {
-            service.watch_saturation();
-        }
+        service.watch_saturation(file.workers);
         let addresses = address_watch::run(node.clone(), service.clone(), file.quic.clone());
         tollgate_node::spawn_boxed(addresses);
         if let Some(data) = &data {

@@ -197,7 +197,7 @@ pub(super) fn weight(source: &Source, raw: Option<&Spanned<Whole>>) -> Result<u8
 
 pub(super) fn workers(source: &Source, raw: Option<&Spanned<Whole>>) -> Result<u8, ConfigError> {
     raw.map_or(Ok(1), |raw| {
-        one_to(crate::values::MAX_WORKERS, source, "workers", raw)
+        one_to(values::MAX_WORKERS, source, "workers", raw)
     })
 }
 

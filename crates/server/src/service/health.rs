@@ -63,8 +63,11 @@ impl WarningCounts {
 }
 
 impl Service {
-    /// Starts to watch the calling thread, which must be the node's only worker.
-    pub(crate) fn watch_saturation(self: &Arc<Self>) {
+    /// Starts to watch the calling thread, if it is the node's only worker.
+    pub(crate) fn watch_saturation(self: &Arc<Self>, workers: u8) {
+        if workers > 1 {
+            return;
+        }
         let service = Arc::downgrade(self);
         let metrics = Handle::current().metrics();
         tollgate_node::spawn_boxed(saturation::watch(

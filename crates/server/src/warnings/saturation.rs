@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tollgate_wire::peer::health::{Finding, MEMBERS, WarningKind};
 
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -13,9 +13,9 @@ pub(crate) async fn watch(
     set_finding: impl Fn(Option<Finding>) -> bool,
 ) {
     loop {
-        let (start, busy_before) = (Instant::now(), busy());
+        let busy_before = busy();
         sleep(INTERVAL).await;
-        let is_saturated = busy().saturating_sub(busy_before) >= start.elapsed() * 9 / 10;
+        let is_saturated = busy().saturating_sub(busy_before) >= INTERVAL * 9 / 10;
         if !set_finding(is_saturated.then(finding)) {
             return;
         }
