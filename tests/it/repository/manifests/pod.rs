@@ -121,6 +121,9 @@ impl Pod {
                 Some("spec.nodeName") => "host-1.example.internal",
                 // The node has no peer, so it stays unready for this long.
                 None if name == "TOLLGATE_DNS_TTL" => "1s",
+                None if variable["valueFrom"]["resourceFieldRef"]["resource"] == "limits.cpu" => {
+                    "2"
+                }
                 None => variable["value"].as_str().unwrap(),
                 Some(_) => panic!("{variable}"),
             };
