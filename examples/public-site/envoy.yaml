@@ -14,7 +14,7 @@ early_header_mutation_extensions:
 access_log:
   - name: envoy.access_loggers.file
     # Skip Envoy's own request for an error page, or each failure would count twice.
-    # Also keep it from being checked twice, as docs/reference/proxy-recipes.md shows.
+    # Also keep it from being checked twice, as deploy/proxies/envoy/README.md shows.
     filter:
       extension_filter:
         name: envoy.access_loggers.extension_filters.cel

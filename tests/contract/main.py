@@ -20,7 +20,7 @@ from nodes import Nodes
 from recipes import ROOT
 from rows import ROWS, Row
 
-PAGE = "docs/reference/integrations.md"
+PAGE = "docs/reference/clients.md"
 Table = dict[str, dict[str, str]]
 
 
@@ -42,8 +42,8 @@ def parse_arguments() -> tuple[list[str], list[Row]]:
 
 
 def read_table() -> Table:
-    """The page's first table, by line and heading."""
-    text = next(block for block in (ROOT / PAGE).read_text().split("\n\n") if block.startswith("|"))
+    """The page's table of integrations, by line and heading."""
+    text = next(block for block in (ROOT / PAGE).read_text().split("\n\n") if block.startswith("| The policy uses"))
     headings, _, *lines = ([cell.strip() for cell in line.split("|")[1:-1]] for line in text.splitlines())
     table = {line[0]: dict(zip(headings, line, strict=True)) for line in lines}
     tested = {line for row in ROWS for line in (row.direct, row.outer) if line}

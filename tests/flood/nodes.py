@@ -158,7 +158,7 @@ def start_nodes(folder, is_patient, is_metered=True, size=3, policies: str = "")
     policies = policies or edit(code_block("Common setup"), {"100": str(LIMIT), "1m": "1d"})
     (folder / "policies.toml").write_text(policies + "meter = true\n" * is_metered)
     (folder / "envoy").mkdir()
-    rules = edit(code_block("From envoyproxy/ratelimit", 1), {"1000": str(LIMIT), "minute": "year"})
+    rules = edit(code_block("From envoyproxy/ratelimit", 1, "docs/guide/migrate.md"), {"1000": str(LIMIT), "minute": "year"})
     (folder / "envoy/site.yaml").write_text(rules)
     command = [binary(), "dev", "--base-port=0", "--json", "--policies=policies.toml", "--envoy-config=envoy"]
     command.append(f"--nodes={size}")

@@ -9,13 +9,16 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 RECIPES = ROOT / "deploy/proxies"
-PAGES = ("guide/proxies", "reference/proxy-recipes", "guide/migrate")
 
 
-def code_block(heading, index=0):
-    manual = "".join((ROOT / f"docs/{page}.md").read_text() for page in PAGES)
-    section = manual.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+def code_block(heading: str, index: int = 0, page: str = "docs/guide/proxies.md") -> str:
+    section = (ROOT / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     return section.split("```")[2 * index + 1].partition("\n")[2]
+
+
+def snippet(heading: str, proxy: str, index: int = 0) -> str:
+    """A code block of a recipe's README."""
+    return code_block(heading, index, f"deploy/proxies/{proxy}/README.md")
 
 
 NGINX_EVENTS = (RECIPES / "nginx/events.conf").read_text()
@@ -140,17 +143,17 @@ def envoy_ratelimit():
 
 
 def behind_proxy(setup: Setup, address: str = "127.0.0.1") -> Setup:
-    """Makes the manual's changes for an outer proxy that connects from `address`."""
-    heading = "Behind a CDN or balancer"
+    """Makes the manual's changes for a load balancer that connects from `address`."""
+    heading = "Behind a load balancer or CDN"
     match setup.command.split()[0]:
         case "traefik":
-            entry_point = textwrap.indent(edit(code_block(heading, 2), {"198.51.100.0/24": address}), "    ")
+            entry_point = textwrap.indent(edit(snippet(heading, "traefik"), {"198.51.100.0/24": address}), "    ")
             setup.replace("    http:\n      maxHeaderBytes: 16384\n      middlewares: [tollgate@file]\n", entry_point)
             setup.replace("trustForwardHeader: false", "trustForwardHeader: true")
         case "envoy":
-            setup.insert_before("use_remote_address", code_block(heading, 3))
+            setup.insert_before("use_remote_address", snippet(heading, "envoy"))
             if address == "127.0.0.1":
-                setup.insert_before("use_remote_address", code_block(heading, 4))
+                setup.insert_before("use_remote_address", snippet(heading, "envoy", 1))
     return setup
 
 

@@ -10,11 +10,11 @@ from functools import partial
 from recipes import (
     ROOT,
     caddy,
-    code_block,
     envoy,
     envoy_ratelimit,
     haproxy,
     nginx,
+    snippet,
     traefik,
 )
 
@@ -23,11 +23,11 @@ WEB_HEADERS = f"Origin: https://app.example.com\r\nAuthorization: Bearer {JWT['t
 ENVOY_CHECK = "- name: tollgate\n                    typed_config"
 NGINX_SERVICE = "proxy_pass http://127.0.0.1:8080;"
 
-cors = partial(code_block, "CORS")
-websockets = partial(code_block, "WebSockets")
-grpc = partial(code_block, "gRPC")
-jwt = partial(code_block, "JWT claims")
-tls = partial(code_block, "TLS and tokens")
+cors = partial(snippet, "CORS")
+websockets = partial(snippet, "WebSockets")
+grpc = partial(snippet, "gRPC")
+jwt = partial(snippet, "JWT claims")
+tls = partial(snippet, "TLS and tokens")
 
 
 def lines_between(text, first, end):
@@ -55,52 +55,52 @@ def istio():
 
 
 def nginx_web():
-    setup = nginx().insert_before("upstream tollgate", cors(1)).insert_before("add_header Retry-After", cors(2))
-    return setup.insert_before(NGINX_SERVICE, websockets(1))
+    setup = nginx().insert_before("upstream tollgate", cors("nginx")).insert_before("add_header Retry-After", cors("nginx", 1))
+    return setup.insert_before(NGINX_SERVICE, websockets("nginx"))
 
 
 def caddy_web():
-    return caddy().insert_before("forward_auth", cors(3))
+    return caddy().insert_before("forward_auth", cors("caddy"))
 
 
 def traefik_web():
-    return traefik().insert_before("retry:\n", cors(4)).replace("[withdraw, retry]", "[cors, withdraw, retry]")
+    return traefik().insert_before("retry:\n", cors("traefik")).replace("[withdraw, retry]", "[cors, withdraw, retry]")
 
 
 def haproxy_web():
-    setup = haproxy().insert_before("server service", cors(5)).insert_before("http-request lua.tollgate", jwt(2))
+    setup = haproxy().insert_before("server service", cors("haproxy")).insert_before("http-request lua.tollgate", jwt("haproxy"))
     setup.files["issuer.pem"] = JWT["pem"]
     return setup
 
 
 def envoy_web():
-    setup = envoy().insert_before("stat_prefix: site", cors(6) + websockets(2)).insert_before(ENVOY_CHECK, jwt(1))
+    setup = envoy().insert_before("stat_prefix: site", cors("envoy") + websockets("envoy")).insert_before(ENVOY_CHECK, jwt("envoy"))
     setup.files["jwks.json"] = json.dumps(JWT["jwks"])
     return setup
 
 
 def nginx_grpc():
-    setup = nginx().replace("proxy_pass http://127.0.0.1:7699;", grpc(1)).replace("return 429;", grpc(2))
+    setup = nginx().replace("proxy_pass http://127.0.0.1:7699;", grpc("nginx")).replace("return 429;", grpc("nginx", 1))
     setup.has_grpc_service = True
     return setup
 
 
 def envoy_grpc():
-    setup = envoy().insert_before("load_assignment:\n        cluster_name: service", grpc(3))
+    setup = envoy().insert_before("load_assignment:\n        cluster_name: service", grpc("envoy"))
     setup.has_grpc_service = True
-    return setup.insert_before(ENVOY_CHECK, grpc(4))
+    return setup.insert_before(ENVOY_CHECK, grpc("envoy", 1))
 
 
 def nginx_tls():
-    return nginx().replace("http://tollgate", "https://tollgate").insert_before("proxy_connect_timeout", tls(0))
+    return nginx().replace("http://tollgate", "https://tollgate").insert_before("proxy_connect_timeout", tls("nginx"))
 
 
 def caddy_tls():
-    return caddy().insert_before("health_uri", "header_up Tollgate-Token TOKEN").insert_before("dial_timeout", tls(1))
+    return caddy().insert_before("health_uri", "header_up Tollgate-Token TOKEN").insert_before("dial_timeout", tls("caddy"))
 
 
 def traefik_tls():
-    middleware, transport = tls(2).removeprefix("middlewares:\n").split("serversTransports:\n  tollgate:\n")
+    middleware, transport = tls("traefik").removeprefix("middlewares:\n").split("serversTransports:\n  tollgate:\n")
     setup = (
         traefik()
         .replace("http://127.0.0.1:07600", "https://127.0.0.1:07600")
@@ -111,12 +111,12 @@ def traefik_tls():
 
 
 def haproxy_tls():
-    return haproxy().replace("server node 127.0.0.1:7600", tls(3))
+    return haproxy().replace("server node 127.0.0.1:7600", tls("haproxy"))
 
 
 def envoy_tls():
     setup = envoy().insert_before("- { key: x-envoy", '- { key: Tollgate-Token, value: "TOKEN" }')
-    return setup.replace("7600 }\n", f"7600 }}\n{' ' * 16}{tls(4)}").insert_before("circuit_breakers", tls(5))
+    return setup.replace("7600 }\n", f"7600 }}\n{' ' * 16}{tls("envoy")}").insert_before("circuit_breakers", tls("envoy", 1))
 
 
 WEB = {"nginx": nginx_web, "caddy": caddy_web, "traefik": traefik_web, "haproxy": haproxy_web, "envoy": envoy_web}

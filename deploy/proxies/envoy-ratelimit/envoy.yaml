@@ -1,4 +1,4 @@
-# Envoy's rate limit filter, with Tollgate as its service. docs/guide/migrate.md explains the settings.
+# Envoy's rate limit filter, with Tollgate as its service. README.md explains the settings.
 static_resources:
   listeners:
     - address:

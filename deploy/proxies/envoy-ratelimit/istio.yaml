@@ -1,4 +1,4 @@
-# Limits Istio's ingress gateway, with the chart in the namespace `tollgate`. docs/guide/migrate.md explains the settings.
+# Limits Istio's ingress gateway, with the chart in the namespace `tollgate`. README.md explains the settings.
 apiVersion: networking.istio.io/v1alpha3
 kind: EnvoyFilter
 metadata: { name: tollgate, namespace: istio-system }
