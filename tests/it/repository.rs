@@ -1,5 +1,6 @@
 //! The repository's own files: its manual, manifests and layout.
 
+mod generated_pages;
 mod import_cycles;
 mod links;
 pub(crate) mod manifests;
