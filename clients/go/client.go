@@ -5,7 +5,7 @@
 //	limit := tollgate.Middleware(tollgate.Options{})
 //	log.Fatal(http.ListenAndServe("127.0.0.1:8000", limit(mux)))
 //
-// A [Client] limits anything else. It sends each call to the first node that is up, and withdraws a check before it
+// A [Client] limits anything else. It sends each call to the first node that is up, and cancels a check before it
 // repeats it. An outage is not an error: the [Decision] is then Unavailable, and admits the check unless
 // the client fails closed. An error never means that the caller may proceed.
 package tollgate
@@ -41,7 +41,7 @@ type Config struct {
 }
 
 // A Client calls a Tollgate cluster. It is safe for concurrent use and keeps connections open, so create one with
-// [New] and share it. A call whose context ends returns the context's error, and withdraws its check.
+// [New] and share it. A call whose context ends returns the context's error, and cancels its check.
 type Client struct {
 	transport  *transport
 	adjuster   *adjuster

@@ -26,7 +26,7 @@ type Decision struct {
 	Limits   []LimitState // the evaluated limits, in policy order
 	Status   int          // the HTTP status for your own response
 	Header   http.Header  // the rate limit headers for your own response
-	ID       string       // the receipt for Settle, Refund and Report, which need no other field
+	ID       string       // the decision ID for Settle, Refund and Report, which need no other field
 
 	permitID string
 	warning  string

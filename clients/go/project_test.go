@@ -13,13 +13,13 @@ import (
 	"testing"
 )
 
-// manualBlock returns the manual's first code block in a language.
+// manualBlock returns the README's first code block in a language.
 func manualBlock(language string) string {
-	page := must(os.ReadFile("../../docs/reference/go.md"))
+	page := must(os.ReadFile("README.md"))
 	return string(regexp.MustCompile("(?s)```" + language + "\n(.*?)```").FindSubmatch(page)[1])
 }
 
-// newProject sets up a module outside the checkout with the manual's commands, and runs one more command there.
+// newProject sets up a module outside the checkout with the README's commands, and runs one more command there.
 func newProject(t *testing.T, source, command string) string {
 	folder := t.TempDir()
 	writeFile(folder, "main.go", source)

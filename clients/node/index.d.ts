@@ -31,7 +31,7 @@ export interface InlineLimit {
   /** A duration, such as `'1m'`. */
   window?: string;
   slices?: number;
-  /** Only nodes of 0.10.0 need this. */
+  /** Has no effect on a node of this release. */
   hard?: boolean;
   calendar?: 'hour' | 'day' | 'week' | 'month' | 'year';
   time_zone?: string;
@@ -108,7 +108,7 @@ export interface Decision {
   readonly limits: readonly LimitState[];
   /** The rate limit headers for your own response, with lower-case names. */
   readonly headers: Readonly<Record<string, string>>;
-  /** The receipt that `report` and `refund` send. Anyone who holds it can return the charge, so keep it from end users. */
+  /** The decision ID, for `report` and `refund`. Anyone who holds it can return the charge, so keep it from end users. */
   readonly id?: string;
 }
 

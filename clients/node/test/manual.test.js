@@ -1,5 +1,5 @@
 'use strict';
-// Runs the examples of docs/reference/node.md as written, but on free ports.
+// Runs the examples of the README as written, but on free ports.
 
 const assert = require('node:assert/strict');
 const { execFile, spawn } = require('node:child_process');
@@ -16,7 +16,7 @@ const { rateLimit } = require('tollgate-ratelimit');
 const { firstLine, startCluster } = require('./support/cluster');
 const { listen, newClient, send } = require('./support/servers');
 
-const manual = fs.readFileSync(path.join(__dirname, '../../../docs/reference/node.md'), 'utf8');
+const manual = fs.readFileSync(path.join(__dirname, '../README.md'), 'utf8');
 const blocks = (language) => [...manual.matchAll(new RegExp(`\`\`\`${language}\n(.*?)\`\`\``, 'gs'))].map((it) => it[1]);
 const [expressExample, httpExample, hookExample, callsExample] = blocks('js');
 

@@ -1,4 +1,4 @@
-"""Runs the guide's tests of an application, with the fixtures of the Python and Node packages."""
+"""Runs the READMEs' tests of an application, with the fixtures of the Python and Node.js libraries."""
 
 import os
 import signal
@@ -50,7 +50,8 @@ def nodes_of(policies):
 
 
 def block(words):
-    (text,) = [text for _, text in code_blocks("docs/guide/clients.md") if words in text]
+    blocks = code_blocks("clients/python/README.md") + code_blocks("clients/node/README.md")
+    (text,) = [text for _, text in blocks if words in text]
     return text
 
 

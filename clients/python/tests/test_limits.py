@@ -153,7 +153,7 @@ def test_a_cost_deducted_after_the_response_closes_the_quota(cluster, unique):
 
 def login_service(port, strategy="fixed-window"):
     """The manual's limiter, and a login that clears its limits after the right password."""
-    (recipe,) = [text for _, text in code_blocks("docs/reference/python.md") if "storage_uri=" in text]
+    (recipe,) = [text for _, text in code_blocks("clients/python/README.md") if "storage_uri=" in text]
     names = {"Limiter": flask_limiter.Limiter, "get_remote_address": lambda: flask.request.form["user"]}
     exec(recipe.replace("127.0.0.1:7600", f":{quote(TOKEN, safe='')}@127.0.0.1:{port}"), names)  # noqa: S102
     app, limiter = flask.Flask(__name__), names["limiter"]

@@ -88,7 +88,7 @@ def test_a_call_that_fails_on_a_live_node_is_refused(fault, relay, new_client, u
         1,
     )
     assert client.check({"user": unique}).remaining == 2
-    assert logged(caplog.text, "overloaded") == 1 and f"{relay.url} is marked down" not in caplog.text
+    assert logged(caplog.text, "overloaded") == 1 and f"{relay.url} is down" not in caplog.text
 
 
 def test_a_full_queue(cluster, unique, monkeypatch):

@@ -28,8 +28,8 @@ def test_an_unloaded_policy_is_unavailable_and_the_node_stays_up(tmp_path, new_c
 
 
 def test_the_guides_adjustments_have_the_stated_effects(tmp_path):
-    logins = (GUIDE / "bans.md").read_text().partition("## Count by user name")[2]
-    text = (GUIDE / "adjustments.md").read_text() + logins
+    logins = (GUIDE / "bans.md").read_text().partition("## Count by user name")[2].partition("\n## ")[0]
+    text = (GUIDE / "reservations.md").read_text() + logins
 
     def blocks(language):
         return "".join(re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL))

@@ -46,7 +46,7 @@ def test_the_tutorials_service(runtime, tmp_path, certificates, capfd):
         service(runtime, tmp_path, urls, **client_files(certificates)) as port,
     ):
         assert statuses(port, "tls", 8) == [200] * 3 + [429] * 5
-        assert "marked down" not in capfd.readouterr().err
+        assert " is down: " not in capfd.readouterr().err
         proxy.kill()
         proxy.wait()
         assert statuses(port, "plain", 8) == [200] * 3 + [429] * 5

@@ -186,9 +186,8 @@ def flask_app():
 
 
 def run_recipe(first_line, namespace):
-    """Runs the code block of the manual that starts with this line."""
-    pages = ["docs/reference/python.md", "docs/guide/clients.md"]
-    manual = "".join((PACKAGE.parents[1] / page).read_text() for page in pages)
+    """Runs the code block of the README that starts with this line."""
+    manual = (PACKAGE / "README.md").read_text()
     exec(re.search(f"```python\n({re.escape(first_line)}.*?)```", manual, re.DOTALL)[1], namespace)  # noqa: S102
     return namespace
 

@@ -1,7 +1,8 @@
 """The counters of the `limits` storage as operations, shared by its blocking and its async form.
 
 Each rate limit item becomes an inline limit. Tollgate cannot list keys, so `reset` cannot delete them. It advances a
-generation instead, which is itself a counter in the cluster and is part of every key.
+generation instead, which is itself a counter in the cluster and is part of every key. If that counter is lost, or its
+ten-year window ends, the prefix returns to its first counters, which acts as one more reset.
 """
 
 from __future__ import annotations

@@ -135,12 +135,12 @@ class Decision:
 
     @property
     def id(self) -> str | None:
-        """The receipt of the charge, which any node accepts for one adjustment."""
+        """The decision ID, which any node accepts for one adjustment."""
         return self._fields().get("id")
 
     @property
     def permit_id(self) -> str | None:
-        """The receipt of the permits, if any were taken."""
+        """The ID of the permits, if any were taken."""
         return self._fields().get("permit_id")
 
     @property

@@ -201,12 +201,12 @@ class Node:
                 # A server at its limit drops new connections, and serves those that it has.
                 is_alive = self.responded_at > start and not isinstance(error, ConnectionRefusedError)
                 if not (is_alive or isinstance(error, Shortage)):
-                    self._avoid(f"is marked down: {error}", is_down=True)
+                    self._avoid(f"is down: {error}", is_down=True)
             finally:
                 lock.release()
             self._examined_at = start
         if must_be_ready and not self._is_ready:
-            self._avoid("is marked down: it is not ready", is_down=True)
+            self._avoid("is down: it is not ready", is_down=True)
 
     def probe(self, seconds: float, connections: int, request: bytes = _READINESS) -> Operation[Response]:
         """Returns the first good response, and pools its connection. Each one may reach another balanced node."""
@@ -305,7 +305,7 @@ class Node:
                 if self._answered_at < due_at and now > due_at + 2 * self._timeout:
                     self._mark_slow()
                 if self._answered_at < due_at and unanswered.has_passed(due_at, now):
-                    self._avoid("is marked down: it answers only probes", is_down=True, is_slow=True)
+                    self._avoid("is down: it answers only probes", is_down=True, is_slow=True)
                 # A node that is leaving is marked down, but still answers the calls that it has.
                 if now >= give_up_at or (overdue.has_passed(due_at, now) and (self.is_down or is_lost)):
                     raise (Overtaken if is_lost and is_overtaken else TimeoutError)("timed out")
@@ -368,7 +368,7 @@ class Node:
         except OSError as error:
             # The probes themselves fill the queue of a hung node's unix socket.
             if is_up := was_down and isinstance(error, Shortage) and error.errno != errno.EAGAIN:
-                logger.warning("Tollgate node %s cannot be probed, so it is no longer marked down: %s", self.url, error)
+                logger.warning("Tollgate node %s cannot be probed, so it no longer counts as down: %s", self.url, error)
                 self.is_down = was_down = False
         self._quick_trials = self._quick_trials + 1 if is_up and monotonic() < start + self._timeout * LATE else 0
         if was_down and is_up:

@@ -35,7 +35,11 @@ class TollgateStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport)
 
     It takes the options of `Client`, also in the URI's query. Storages with the same `key_prefix` share their counts
     and are reset together. During an outage it counts in this process, unless `fail_closed` is set, or
-    `raise_unavailable`, which raises `Unavailable` for a framework's own fallback.
+    `raise_unavailable`, which raises `Unavailable` for a framework's own fallback. The process keeps the 100,000 most
+    recently hit counters, and does not pass them to the nodes afterwards.
+
+    `moving-window` above 10,000 is a sliding window of 60 slices. With the sliding strategies, the reset time is when
+    the count reaches zero, or at the limit, when the next hit fits. Redis's connection options are ignored.
     """
 
     STORAGE_SCHEME = list(SCHEMES)  # noqa: RUF012

@@ -1,6 +1,23 @@
 """Limits the calls of LiteLLM's proxy: `litellm_settings: {callbacks: tollgate_ratelimit.litellm.hook}`.
 
-Each model that a call tries has its own reservation, so a fallback is charged to the model that served it.
+Each model that a call tries has its own reservation, so a fallback is charged to the model that served it. The package's
+README says what a call is charged. These are the rare cases:
+
+- A WebSocket on `/v1/responses` is checked and charged for each turn, and a refused turn gets an `error` event. Beyond
+  64 unanswered turns, the oldest keeps its estimate.
+- A WebSocket on `/v1/realtime` is checked when it opens, and charged when it closes. After an hour, the settlement
+  fails with a message in the log.
+- Embeddings, reranking and moderation reserve only their input. If counting fails, the prompt counts as 500 tokens.
+- A cut stream's hidden reasoning tokens are missed, unless LiteLLM reads it to its end. LiteLLM's `polling_via_cache`
+  makes the charge of a `background` response exact.
+- If LiteLLM reports nothing about a call, the hook settles 10 s after its end, or ten minutes later for a cut stream
+  of Responses or Messages, which LiteLLM may still be reading.
+- If a call names several models, each is charged. A stream from several models gets 400.
+- LiteLLM's retries of a model count as one request, except after a timeout or a pause.
+- A 429 pauses nothing if it says that the request is too large, is for a WebSocket's turn or a caller's own vendor
+  key, or was made by LiteLLM from a 400, 404 or 422. For a chat stream from Gemini, it pauses the model only if it
+  ends the call, because LiteLLM hides it when it retries.
+- A refusal has `Retry-After` and `retry-after-ms`, or `x-should-retry: false` if waiting cannot help.
 """
 
 from __future__ import annotations

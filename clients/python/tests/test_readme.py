@@ -1,0 +1,79 @@
+"""Runs the README's examples of the client, FastAPI and Flask. `views.py` has those of Django."""
+
+import json
+import os
+import subprocess
+import sys
+from types import SimpleNamespace
+from typing import Annotated
+
+import fastapi
+import flask
+import pytest
+from cluster import binary, process
+from fastapi.middleware.cors import CORSMiddleware
+from fastapi.testclient import TestClient
+from test_tutorial import code_blocks
+
+from tollgate_ratelimit.testing import fresh_node
+
+POLICIES = """limit = [
+    { name = "all", limit = 2, window = "1h" },
+    { policy = "api", name = "all", limit = 2, window = "1h" },
+]"""
+USER = SimpleNamespace(id=42)
+
+
+def example(words):
+    (text,) = [text for _, text in code_blocks("clients/python/README.md") if words in text]
+    return text
+
+
+def run(words, **names):
+    exec(example(words), names)  # noqa: S102
+    return names["app"]
+
+
+@pytest.fixture
+def node(tmp_path):
+    (tmp_path / "policies.toml").write_text(POLICIES)
+    with fresh_node(tmp_path / "policies.toml"):
+        yield
+
+
+def test_the_client_works_with_the_policies_of_dev(tmp_path):
+    command = [binary(), "dev", "--nodes", "1", "--base-port", "0", "--json"]
+    with process(command, stdout=subprocess.PIPE, env={**os.environ, "TMPDIR": str(tmp_path)}) as dev:
+        (node,) = json.loads(dev.stdout.readline())["nodes"]
+        environment = {**os.environ, "TOLLGATE_URL": node["http"]}
+        script = example("client.reserve") + "assert attempt.id"
+        assert subprocess.check_output([sys.executable, "-c", script], env=environment, text=True) == "exporting\n"
+        dev.terminate()
+        dev.wait()
+
+
+def test_the_asgi_middleware(node):
+    app = run("CORSMiddleware", app=fastapi.FastAPI(), CORSMiddleware=CORSMiddleware)
+    responses = [TestClient(app).get("/", headers={"origin": "https://example.org"}) for _ in range(3)]
+    assert [it.status_code for it in responses] == [404, 404, 429]
+    assert "access-control-allow-origin" in responses[-1].headers
+
+
+def test_the_wsgi_middleware(node):
+    app = run("wsgi_app", app=flask.Flask(__name__))
+    assert [app.test_client().get("/").status_code for _ in range(3)] == [404, 404, 429]
+
+
+def test_the_fastapi_dependency(node):
+    names = {"FastAPI": fastapi.FastAPI, "Depends": fastapi.Depends, "Annotated": Annotated, "User": SimpleNamespace}
+    app = run("Depends(exports)", current_user=lambda: USER, **names)
+    assert [TestClient(app).post("/exports").status_code for _ in range(4)] == [200, 200, 200, 429]
+
+
+def test_the_flask_decorator_and_blueprint(node):
+    app, blueprint = flask.Flask(__name__), flask.Blueprint("blueprint", __name__)
+    blueprint.add_url_rule("/page", "page", lambda: "")
+    run("blueprint", app=app, blueprint=blueprint, login_required=lambda view: view, g=SimpleNamespace(user=USER))
+    app.register_blueprint(blueprint)
+    assert [app.test_client().post("/exports").status_code for _ in range(4)] == [200, 200, 200, 429]
+    assert [app.test_client().get("/page").status_code for _ in range(3)] == [200, 200, 429]

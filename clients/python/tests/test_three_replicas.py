@@ -1,0 +1,101 @@
+"""Follows docs/guide/clients.md on free ports of one host, with one replica in each language."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+from cluster import PATIENCE, binary, free_port, is_listening, process, send, wait_until
+from test_tutorial import ROOT, code_blocks
+
+# The existing services. The guide's code goes in place of `%s`.
+FASTAPI = """from fastapi import FastAPI
+app, CUSTOMERS = FastAPI(), {"acme": "acme"}
+app.get("/{path:path}")(lambda: None)
+%s"""
+EXPRESS = """import { createRequire } from 'node:module';
+const app = createRequire(import.meta.url)('express')();
+app.use((request, response, next) => {
+  if (request.get('x-api-key')) request.user = { id: request.get('x-api-key') };
+  next();
+});
+%s
+app.use((request, response) => response.end()).listen(process.argv[2], '127.0.0.1');"""
+GO = """package main
+import ("net/http"; "net/netip"; "os"; "tollgate")
+func customerOf(r *http.Request) string { return r.Header.Get("x-api-key") }
+func main() {
+    mux := http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})
+    %s
+    panic(http.ListenAndServe("127.0.0.1:" + os.Args[1], limit(mux)))
+}"""
+
+
+def block(words):
+    """The test itself is the load balancer."""
+    (text,) = [text for _, text in code_blocks("docs/guide/clients.md") if words in text]
+    return text.replace("10.0.0.9", "127.0.0.1").replace("/path/to/tollgate", str(ROOT))
+
+
+def shell(script, folder, environment):
+    return subprocess.check_output(["bash", "-ec", script], cwd=folder, env=environment, text=True)
+
+
+def build_services(folder, environment):
+    """Returns commands that take a port. The tests themselves run with the Python library installed."""
+    (folder / "app.py").write_text(FASTAPI % block("add_middleware"))
+    (folder / "app.mjs").write_text(EXPRESS % block("app.use"))
+    (folder / "main.go").write_text(GO % block("tollgate.Middleware"))
+    (folder / "package.json").write_text("{}")
+    shell(f"{block('npm install')}go mod init app\n{block('go mod edit')}go build -race -buildvcs=false", folder, environment)
+    return [[sys.executable, "-m", "uvicorn", "app:app", "--port"], ["node", "app.mjs"], [folder / "app"]]
+
+
+def test_three_replicas_share_the_limits_and_outlive_a_node(tmp_path):
+    offline = {"npm_config_offline": "true", "npm_config_audit": "false", "GOPROXY": "off", "GOTOOLCHAIN": "local"}
+    path = f"{Path(binary()).parent}:{os.environ['PATH']}"
+    environment = {**os.environ, **offline, "PATH": path, "NODE_PATH": "/usr/share/nodejs"}
+    http, quic, ports = ([free_port() for _ in range(3)] for _ in range(3))
+    files, services = tmp_path / "files", build_services(tmp_path, environment)
+    files.mkdir()
+    shell(block("keygen").removeprefix("cargo install --locked --path .\n"), files, environment)
+    (files / "policies.toml").write_text(block("[[limit]]"))
+    # No busy machine makes a node give up on a key's owner before it has died.
+    settings = f"check_deadline_ms = {PATIENCE * 200}\nforward_timeout_ms = {PATIENCE * 50}\n" + block("seeds =")
+    settings = re.sub(r"10\.0\.0\.(\d):7601", lambda host: f"127.0.0.1:{quic[int(host[1]) - 1]}", settings)
+    start, wait = block("tollgate node").split(" &\n")
+
+    def variables(index):
+        """As the guide sets them, with this host's node first."""
+        urls = iter(http[index:] + http[:index])
+        return re.sub(r"[\d.]+:7600", lambda _: f"127.0.0.1:{next(urls)}", block("TOLLGATE_URL"))
+
+    def status(index, target="/", key=None):
+        headers = [("X-Forwarded-For", "203.0.113.7")] + [("X-Api-Key", key)] * bool(key)
+        return send(ports[index % 3], target, headers)[0]
+
+    with ExitStack() as stack:
+        nodes = []
+        for index in range(3):
+            host = shutil.copytree(files, tmp_path / f"host{index}")
+            (host / "node.toml").write_text(settings.replace("0.0.0.0:7600", f"127.0.0.1:{http[index]}"))
+            listen = {**environment, "TOLLGATE_QUIC": f"127.0.0.1:{quic[index]}"}
+            nodes.append(stack.enter_context(process(start.split(), cwd=host, env=listen)))
+        for index, (service, port) in enumerate(zip(services, ports, strict=True)):
+            shell(f"{wait.strip()} --to 127.0.0.1:{http[index]}", tmp_path / f"host{index}", environment)
+            script = f'cd files\n{variables(index)}cd ..\nexec "$@"'
+            stack.enter_context(process(["bash", "-ec", script, "-", *service, str(port)], cwd=tmp_path, env=environment))
+        wait_until(lambda: all(map(is_listening, ports)))
+
+        assert [status(index) for index in range(11)] == [200] * 10 + [429]
+        assert [status(index, "/healthz") for index in range(3)] == [200] * 3
+        assert [status(index, key="acme") for index in range(102)] == [200] * 100 + [429] * 2
+        show = block("keys show").splitlines()[-1]
+        assert re.search(r"\b100\b", shell(f"{variables(0)}{show} --to 127.0.0.1:{http[0]}", files, environment))
+
+        nodes[0].terminate()
+        nodes[0].wait()
+        assert [status(index, key="acme") for index in range(3)] == [429] * 3
