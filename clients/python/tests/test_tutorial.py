@@ -6,7 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -79,8 +79,9 @@ def test_the_tutorial(source, tmp_path):
     assert compared == sum(language == "text" for language, _ in blocks) > 0
 
 
-README_SERVICE = """
+SERVICE = """
 from fastapi import FastAPI, Request, Response
+from tollgate_ratelimit import AsyncClient
 
 app = FastAPI()
 app.get("/{status}")(lambda status: Response(status_code=int(status)))
@@ -88,22 +89,39 @@ identify = lambda scope: dict(Request(scope).query_params)
 """
 
 
-def test_the_middleware_of_the_readme_enforces_its_policy(tmp_path, monkeypatch):
-    blocks = dict(code_blocks("README.md"))
-    (tmp_path / "policies.toml").write_text(blocks["toml"])
+@contextmanager
+def readme_service(folder, policies, options=""):
+    """Yields a cluster with these policies, and the port of a service that has the README's middleware."""
+    (folder / "policies.toml").write_text(policies)
+    middleware = dict(code_blocks("README.md"))["python"]
+    middleware = middleware.replace("Middleware)", f"Middleware, client=AsyncClient(timeout={PATIENCE}){options})")
+    (folder / "app.py").write_text(SERVICE + middleware)
     port = free_port()
-    with dev_cluster(tmp_path / "policies.toml", deadline_ms=4000) as cluster:
-        middleware = blocks["python"].replace("attributes=", f"client=AsyncClient(timeout={PATIENCE}), attributes=")
-        monkeypatch.setenv("TOLLGATE_URL", ",".join(cluster.urls))
-        (tmp_path / "app.py").write_text(f"from tollgate_ratelimit import AsyncClient{README_SERVICE}{middleware}")
-        with process([sys.executable, "-m", "uvicorn", "app:app", "--port", str(port)], cwd=tmp_path):
+    with dev_cluster(folder / "policies.toml", deadline_ms=4000) as cluster:
+        environment = {**os.environ, "TOLLGATE_URL": ",".join(cluster.urls)}
+        with process([sys.executable, "-m", "uvicorn", "app:app", "--port", str(port)], cwd=folder, env=environment):
             wait_until(lambda: is_listening(port))
-            assert [send(port, "/200?customer=a&plan=free")[0] for _ in range(21)] == [200] * 20 + [429]
-            assert [send(port, "/200?customer=b&plan=pro")[0] for _ in range(21)] == [200] * 21
-            assert [send(port, "/200")[0] for _ in range(11)] == [200] * 10 + [429]
-            assert send(port, "/500?customer=b&plan=pro")[0] == 500
-            quota = "/v1/keys?policy=default&limit=monthly&attr.customer=b&attr.plan=pro"
-            wait_until(lambda: json.loads(send(cluster.ports[0], quota)[2])["used"] == 21)
-            cluster.signal(0, 9)
-            wait_until(lambda: not is_listening(cluster.ports[0]))
-            assert send(port, "/200?customer=b&plan=pro")[1]["x-ratelimit-limit"] == "600"
+            yield cluster, port
+
+
+def test_the_middleware_of_the_readme_enforces_its_policy(tmp_path):
+    with readme_service(tmp_path, dict(code_blocks("README.md"))["toml"]) as (_, port):
+        for key in ["a", "b"]:
+            responses = [send(port, "/200", headers=[("X-Api-Key", key)]) for _ in range(21)]
+            assert [response[0] for response in responses] == [200] * 20 + [429]
+            assert int(responses[-1][1]["retry-after"]) > 0
+        assert [send(port, "/200")[0] for _ in range(21)] == [200] * 21
+
+
+def test_middleware_enforces_the_plans_and_quotas_of_the_guide(tmp_path):
+    _, policies = code_blocks("docs/guide/policies.md", "## Plans and quotas")[0]
+    with readme_service(tmp_path, policies, ", attributes=identify") as (cluster, port):
+        assert [send(port, "/200?customer=a&plan=free")[0] for _ in range(21)] == [200] * 20 + [429]
+        assert [send(port, "/200?customer=b&plan=pro")[0] for _ in range(21)] == [200] * 21
+        assert [send(port, "/200")[0] for _ in range(11)] == [200] * 10 + [429]
+        assert send(port, "/500?customer=b&plan=pro")[0] == 500
+        quota = "/v1/keys?policy=default&limit=monthly&attr.customer=b&attr.plan=pro"
+        wait_until(lambda: json.loads(send(cluster.ports[0], quota)[2])["used"] == 21)
+        cluster.signal(0, 9)
+        wait_until(lambda: not is_listening(cluster.ports[0]))
+        assert send(port, "/200?customer=b&plan=pro")[1]["x-ratelimit-limit"] == "600"
