@@ -1,4 +1,4 @@
-# Generated from deploy/helm/tollgate by deploy/check --write. See docs/reference/containers.md.
+# Generated from deploy/helm/tollgate by deploy/check --write. See docs/guide/kubernetes.md.
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor

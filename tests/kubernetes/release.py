@@ -72,7 +72,7 @@ class Release:
         self._watcher.start()
 
     def install_daemonset(self, *values: str) -> None:
-        """Runs the install command of docs/guide/deploy.md."""
+        """Runs the install command of docs/guide/kubernetes.md."""
         self.workload = "ds/tollgate"
         self._install("service/charts/tollgate", "", *values)
 

@@ -29,7 +29,7 @@ SMALL_KEYS_PER_POD = 40_000
 
 
 def install(release: Release) -> Problems:
-    """The install and verify commands of docs/guide/deploy.md show every node at once."""
+    """The install and verify commands of docs/guide/kubernetes.md show every node at once."""
     start = time.monotonic()
     release.install_daemonset()
     release.await_rollout()

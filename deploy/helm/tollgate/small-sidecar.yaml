@@ -1,5 +1,5 @@
 # Values for a service's chart that has Tollgate as a dependency. Pass this file with -f, or copy it into values.yaml.
-# docs/guide/deploy.md says how many keys and checks they hold.
+# docs/guide/kubernetes.md says how many keys they hold.
 tollgate:
   maxMemoryMb: 32
   resources:

@@ -31,6 +31,7 @@ podLabels: {}
 # The same, and to a parent chart's pods that include `tollgate.podAnnotations`.
 podAnnotations: {}
 # Each replaces its default: that of the node's containers, and that of a DaemonSet's or StatefulSet's pods.
+# Except on OpenShift, keep an fsGroup for a StatefulSet's volumes.
 securityContext: {}
 podSecurityContext: {}
 # Leaves the user and group IDs to OpenShift, as its default constraint requires.
@@ -42,7 +43,8 @@ secrets:
   existing: ""
   # With an external CA: holds authority.pem, hash.key, token and service-token. Mounted by every node.
   cluster: tollgate-cluster
-  # Holds authority.pem and authority.key. Anyone who can read it can issue node certificates.
+  # Holds authority.pem and authority.key. Anyone who can read it can issue node certificates. To rotate the CA,
+  # put the trusted certificates in the Secret above, and the issuing one in this.
   authority: tollgate-authority
 
 certificates:
@@ -53,7 +55,11 @@ certificates:
   from: ""
   # Certificates from the init container are not renewed. Replace each pod within this period.
   validFor: 366d
-  # cert-manager only. Its durations have no day unit; 8784h is 366 days.
+  # cert-manager only. Anyone who can create pods in the namespace can request any node's certificate, unless an
+  # approver policy prevents it. Such certificates are tested, but the driver is not. Create the Issuer from the CA:
+  #   kubectl create secret tls tollgate-issuer --cert=authority/authority.pem --key=authority/authority.key
+  #   {apiVersion: cert-manager.io/v1, kind: Issuer, metadata: {name: tollgate}, spec: {ca: {secretName: tollgate-issuer}}}
+  # Its durations have no day unit; 8784h is 366 days.
   issuer:
     name: tollgate
     kind: Issuer
@@ -67,9 +73,10 @@ policies: |
   limit = 100
   window = "1m"
 # Existing ConfigMaps, each with the key policies.toml, that nodes read as one folder instead of `policies`.
-# List NAME-policies to include `policies` too.
+# The ConfigMap `search` becomes search.toml. List NAME-policies to include `policies` too.
 policyConfigMaps: []
 # Existing ConfigMaps whose keys become files beside the policies, for `ip = { file = "KEY" }`.
+# A ConfigMap holds 1 MiB, or about 55,000 IPv4 networks in a plain list.
 networkConfigMaps: []
 
 # Memory for counters, in MiB. Must be below resources.limits.memory; leave at least 128 MiB of headroom.
@@ -77,7 +84,8 @@ maxMemoryMb: 256
 # Threads that serve checks. With 0, a sidecar has one, and any other node one for each CPU.
 workers: 0
 # Extra lines for node.toml, such as `check_deadline_ms = 30`. Write the keys of a table with dots, not under a header:
-# `envoy.shadow_mode = true`. A line replaces the chart's own line for that key.
+# `envoy.shadow_mode = true`. A line replaces the chart's own line for that key. Leave node_id, quic.advertise and
+# the ports alone, because the pod, its probes and the Services determine them.
 settings: ""
 events:
   # Secret whose key `secret` signs the webhook's requests. Set `events.webhook` in `settings`.
@@ -98,8 +106,8 @@ zone:
   label: ""
   # A fixed zone for all pods of this release.
   name: ""
-# Networks of proxies that call /v1/forward-auth from other pods, such as ["10.8.0.0/16"]. All requests through
-# an unlisted proxy count as one client. Empty means loopback, which suits sidecars; a list replaces that.
+# Networks of a load balancer or CDN before the proxy that calls /v1/forward-auth, such as ["10.8.0.0/16"]. All
+# requests through an unlisted one count as one client. Empty means loopback; a list replaces that.
 trustedProxies: []
 
 # The HTTP API on port 7600.
@@ -107,9 +115,11 @@ http:
   # Secret with the key `token`, in place of the key `service-token` of the cluster's Secret. Callers in other pods
   # need that token, unless `settings` has `http.require_token = false`.
   serviceTokenSecret: ""
-  # Secret with tls.crt and tls.key, which turns on TLS, also for the probes and the PodMonitor.
+  # Secret with tls.crt and tls.key, which turns on TLS, also for the probes and the PodMonitor. The kubelet has no
+  # client certificate, so the chart rejects `http.authority`.
   tlsSecret: ""
-# Envoy's rate limit service on port 7602.
+# Envoy's rate limit service on port 7602. The listener is not on loopback, so refunds over TCP need credentials,
+# even from a sidecar's own pod. The same holds for Redis.
 grpc:
   enabled: false
   # Secret with the key `token`, which callers must then present. To do without it and without client
@@ -134,7 +144,7 @@ redis:
   # As for grpc.
   tlsSecret: ""
   clientCertificates: false
-# Offer HTTP/3 on the QUIC port.
+# Offer HTTP/3 on the QUIC port. Clients find the nodes through the headless Service.
 http3: true
 # Sidecar mode only. Also listen on http.sock, and on grpc.sock and redis.sock if those protocols are enabled, in the
 # volume tollgate-sockets. Any container that mounts the volume can connect.
@@ -228,5 +238,6 @@ sidecar:
   # Disable if the service has its own PodDisruptionBudget. A pod that matches two cannot be evicted.
   podDisruptionBudget: true
   # Caps the counters that a node saves in its pod's emptyDir, from which it resumes after a crash.
-  # At least 64; 0 saves nothing.
+  # At least 64; 0 saves nothing. Beyond the cap, `status` warns, and a crash can lose the counts that no other node
+  # has. Any `persistence` line in `settings` replaces all of the chart's.
   maxDiskMb: 256

@@ -1,4 +1,4 @@
-# The sidecar as docs/guide/deploy.md adds it, in a Deployment with the default strategy.
+# The sidecar as docs/guide/kubernetes.md adds it, in a Deployment with the default strategy.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
