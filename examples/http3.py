@@ -1,6 +1,17 @@
 """Sends one check over HTTP/3 to the cluster of `tollgate dev`, and prints the response.
 
 Usage: python http3.py FOLDER [HOST:PORT], with the folder that `dev` prints. It needs aioquic.
+
+What any client of a node's HTTP/3 must know:
+
+- Verify the node's certificate against the cluster's name or the node's id. There is no Alt-Svc and no early data.
+- A cluster secret gives an Ed25519 CA, which verifiers that follow the web's rules reject, as aioquic does with
+  "Forbidden public key algorithm". For them, use an external CA; `dev` and `certs init` create one with P-256.
+- Protected routes need a token even on loopback.
+- Connections do not migrate, because peers share the port. After a change of address, requests hang until the idle
+  timeout of at most two minutes, so give them a deadline and reconnect.
+- A node sends GOAWAY when it leaves, and at quic.max_connection_age. Requests in flight finish. Later ones get
+  H3_REQUEST_REJECTED and are not counted, so send them again on a new connection.
 """
 
 import asyncio

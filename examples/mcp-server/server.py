@@ -1,4 +1,4 @@
-"""An MCP server whose tool calls are limited by user. docs/guide/mcp.md shows how to run it."""
+"""An MCP server whose tool calls are limited by user. README.md shows how to run it."""
 
 import asyncio
 import os

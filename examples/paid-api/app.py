@@ -1,4 +1,4 @@
-"""An API with a free and a paid plan. docs/guide/paid-api.md explains it."""
+"""An API with a free and a paid plan. README.md explains it."""
 
 import math
 import secrets

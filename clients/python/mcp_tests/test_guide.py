@@ -1,8 +1,9 @@
-"""The example, the recipe and the remedies of docs/guide/mcp.md."""
+"""The example, the recipe and the remedies of examples/mcp-server/README.md."""
 
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -23,6 +24,7 @@ from tollgate_ratelimit.fastmcp import TollgateMiddleware
 pytestmark = pytest.mark.anyio
 ROOT = PACKAGE.parents[1]
 EXAMPLE = ROOT / "examples/mcp-server"
+README = (EXAMPLE / "README.md").read_text()
 EXPRESS = """
 import {{ createRequire }} from 'node:module';
 const express = createRequire(import.meta.url)('express');
@@ -31,6 +33,7 @@ const app = express().use(express.json(), (request, response, next) => {{
   next();
 }});
 {recipe}
+limitToolCalls(app);
 app.post('/mcp', (request, response) => response.json({{ result: 'ran' }}));
 app.listen({port}, '127.0.0.1');
 """
@@ -39,10 +42,14 @@ app.listen({port}, '127.0.0.1');
 @pytest.mark.skipif(not HAS_SDK_2, reason="needs mcp 2")
 async def test_the_example_enforces_its_three_limits(tmp_path):
     sdk, port = Sdk(), free_port()
-    with dev_cluster(shutil.copy(EXAMPLE / "policies.toml", tmp_path)) as cluster:
+    commands = re.findall(r"```sh\n(.*?)```", README, re.DOTALL)[1]
+    commands = commands.replace("target/mcp/bin/python", shlex.quote(sys.executable))
+    (*dev, policies), server, agent = map(shlex.split, commands.splitlines())
+    assert dev == ["target/debug/tollgate", "dev", "--policies"]
+    with dev_cluster(shutil.copy(ROOT / policies, tmp_path)) as cluster:
         tollgate = Client(cluster.urls, timeout=PATIENCE)
         environment = {**os.environ, "PORT": str(port), "TOLLGATE_URL": ",".join(cluster.urls)}
-        with process([sys.executable, EXAMPLE / "server.py"], env=environment, stderr=subprocess.DEVNULL):
+        with process(server, cwd=ROOT, env=environment, stderr=subprocess.DEVNULL):
             wait_until(lambda: is_listening(port))
             assert send(port, "/mcp", [("Authorization", "Bearer guess")], "POST")[0] == 401
             async with sdk.connect(f"http://127.0.0.1:{port}/mcp", "ada-phone", REVISIONS[0]) as client:
@@ -51,11 +58,11 @@ async def test_the_example_enforces_its_three_limits(tmp_path):
                 with tollgate.permit(report, policy="tools"):
                     assert (await sdk.call(client, "report")).structured_content["oak table"] == 3
                     with tollgate.permit(report, policy="tools"):
-                        agent = await anyio.run_process([sys.executable, EXAMPLE / "agent.py"], env=environment)
-                        refusal, *others = agent.stdout.decode().splitlines()
+                        done = await anyio.run_process(agent, cwd=ROOT, env=environment)
+                        refusal, *others = done.stdout.decode().splitlines()
                         assert "Too many calls are running" in refusal
                         assert others == [refusal] * 2
-                        assert f"```text\n{refusal}\n" in (ROOT / "docs/guide/mcp.md").read_text()
+                        assert f"```text\n{refusal}\n" in README
                 assert exhaust(tollgate, report) == ["daily-reports"]
                 assert "Too many requests" in text(await sdk.call(client, "report"))
                 assert not (await sdk.call(client, "search", query="red")).is_error
@@ -81,7 +88,7 @@ def test_the_typescript_recipe_refuses_with_a_tool_error(cluster, user, tmp_path
     def call(name):
         return {"jsonrpc": "2.0", "id": 7, "method": "tools/call", "params": {"name": name}}
 
-    [recipe] = re.findall(r"```js\n(.*?)```", (ROOT / "docs/guide/mcp.md").read_text(), re.DOTALL)
+    recipe = (EXAMPLE / "limit-tool-calls.mjs").read_text()
     recipe = recipe.replace("http://127.0.0.1:7600", cluster.urls[0]).replace("policy: 'tools'", f"policy: '{policy}'")
     port = free_port()
     (tmp_path / "app.mjs").write_text(EXPRESS.format(recipe=recipe, user=user, port=port))

@@ -17,6 +17,7 @@ from tollgate_ratelimit import Client
 
 ROOT = PACKAGE.parents[1]
 NOVEMBER, DECEMBER = "2026-11-30 20:00:00", "2026-12-01 14:00:00"
+RATE = '[[limit]]\nname = "rate"\nkey = ["customer"]\nlimit = 20\nwindow = "1m"\n'
 NODE = """
 node_id = "n1"
 data_dir = "data"
@@ -111,21 +112,31 @@ def test_overage_is_billed_shown_and_announced(business):
 def test_extra_units_end_with_the_month(business):
     with business.running():
         assert business.reports(5, "acme", "free") == 4
-        business.run(block("customers", "Grant extra units"))
+        business.run(block("overrides", "Grant extra units"))
     with business.running("2026-11-30 23:50:00"):
         assert business.reports(5, "acme", "free") == 2
     with business.running("2026-12-01 00:00:01"):
         assert business.reports(6, "acme", "free") == 4
 
 
+def test_a_customer_is_raised_with_the_generated_token(business):
+    (business.folder / "policies.toml").write_text(RATE)
+    *start, end = block("overrides", "Raise a customer's limit").replace("sudo ", "").splitlines()
+    with business.running(), Client(f"http://127.0.0.1:{business.port}", timeout=PATIENCE) as client:
+        assert "5 000" in business.run("\n".join(start))
+        assert client.check({"customer": "acme"}).limit == 5000
+        business.run(end)
+        assert client.check({"customer": "acme"}).limit == 20
+
+
 def test_a_customer_is_inspected_and_a_network_is_blocked(business):
-    *start, end = block("customers", "Block a customer").splitlines()
+    *start, end = block("overrides", "Block a customer").splitlines()
     with business.running():
         business.run("\n".join(start))
         assert business.reports(1, "acme", "free", ip="203.0.113.7") == 0
         business.run(end)
         assert business.reports(5, "acme", "free", ip="203.0.113.7") == 4
-        assert "monthly: refused 1 check" in business.run(block("customers", "Inspect a customer"))
+        assert "monthly: refused 1 check" in business.run(block("overrides", "Inspect a customer"))
 
 
 def test_a_change_of_plan_splits_the_bill_and_a_reset_leaves_it(business):
@@ -133,7 +144,7 @@ def test_a_change_of_plan_splits_the_bill_and_a_reset_leaves_it(business):
         assert business.reports(5, "globex", "free") == 4
         assert business.reports(44, "globex", "pro") == 44
         assert business.reports(1, "globex", "free") == 0
-        business.run(block("customers", "Change a customer's plan"))
+        business.run(block("overrides", "Change a customer's plan"))
         # The calls under `pro` have also used up the free rate.
         business.run("tollgate keys reset --limit api/rate customer=globex")
         assert business.reports(5, "globex", "free") == 4
@@ -153,7 +164,7 @@ def test_a_renamed_plan_keeps_its_count_and_has_one_allowance(business):
 def test_a_trial_across_the_first_gets_its_units_once(business):
     business.add_plan("trial", 500, "Plan(0, Decimal(0))")
     with (business.folder / "policies.toml").open("a") as policies:
-        policies.write(block("customers", "Offer a trial"))
+        policies.write(block("overrides", "Offer a trial"))
     business.run("tollgate policies check --strict policies.toml")
     with business.running():
         assert business.reports(15, "initech", "trial") == 15
@@ -198,7 +209,7 @@ def test_the_guides_report_has_november_in_every_time_zone(business, zone):
         with business.running(time):
             assert business.reports(count, "globex", "pro") == count
     # The report warns of the time in which the node did not run.
-    report = block("billing", "Report usage", 1)
+    report = block("metering", "Report usage", 1)
     assert business.invoice(report, has_warnings=True) == [["globex", "1300", "300", "6.00"]]
 
 
@@ -214,7 +225,7 @@ def test_names_stay_text_as_in_the_commands_csv(business):
 
 
 def test_the_dashboard_has_the_tightest_quota_even_at_the_rate_limit(tmp_path):
-    policies = (ROOT / "examples/paid-api/policies.toml").read_text() + block("customers", "Offer a trial")
+    policies = (ROOT / "examples/paid-api/policies.toml").read_text() + block("overrides", "Offer a trial")
     (tmp_path / "policies.toml").write_text(policies.replace("limit = 500", "limit = 50"))
     # The limits of some customers have different owners.
     customers = [(f"c{number}", plan) for number in range(6) for plan in ["free", "trial"]]
@@ -242,7 +253,7 @@ def test_a_dispute_gets_one_customers_days(business):
         with business.running(time):
             business.reports(2, "globex", "pro")
             business.reports(1, "globex-east", "pro")
-    rows = [row.split() for row in business.run(block("billing", "Answer a dispute")).splitlines()]
+    rows = [row.split() for row in business.run(block("metering", "Answer a dispute")).splitlines()]
     assert [(row[0], row[-1]) for row in rows] == [("2026-11-30", "pro=50"), ("2026-12-01", "pro=50")]
 
 
@@ -266,7 +277,7 @@ def test_an_erasure_leaves_the_other_bills_complete(business, name):
     lines = events.read_bytes().splitlines(keepends=True)
     events.with_suffix(".jsonl.1.gz").write_bytes(gzip.compress(b"".join(lines[:4])))
     events.write_bytes(b"".join(lines[4:]))
-    business.run(block("billing", "Erase a customer").replace("globex", name))
+    business.run(block("metering", "Erase a customer").replace("globex", name))
     assert not re.search("globex(?!-east)|bob", business.run("gzip -dcf events/*/*"))
     expected = [["erased-1", "1300", "300", "6.00"], ["globex-east", "1025", "25", "0.50"]]
     assert business.invoice() == expected

@@ -80,5 +80,6 @@ def test_the_sdk_does_not_repeat_a_prompt_that_can_never_fit(site, unique):
 
 
 def test_the_guide_quotes_the_gateways_policy():
-    (policy,) = re.findall(r"```toml\n(.*?)```", (PACKAGE / "../../docs/guide/llm-gateway.md").read_text(), re.DOTALL)
+    section = (PACKAGE / "../../docs/guide/reservations.md").read_text().partition("## Limit an LLM gateway")[2]
+    (policy,) = re.findall(r"```toml\n(.*?)```", section, re.DOTALL)
     assert policy in (EXAMPLES / "policies.toml").read_text()

@@ -1,4 +1,4 @@
-"""Runs examples/paid-api: its own tests, its guide on free ports, and replicas behind HAProxy."""
+"""Runs examples/paid-api: its own tests, its README on free ports, and replicas behind HAProxy."""
 
 import os
 import re
@@ -75,12 +75,12 @@ def free_base_port():
 
 
 def matches(expected, output):
-    """Compares word by word. In the guide, `...` stands for any text."""
+    """Compares word by word. In the README, `...` stands for any text."""
     pattern = re.escape(" ".join(expected.split())).replace(re.escape("..."), ".+?")
     return re.fullmatch(pattern, " ".join(output.split()))
 
 
-def test_the_guide_reaches_an_invoice(example, tmp_path):
+def test_the_readme_reaches_an_invoice(example, tmp_path):
     assert shutil.which("prometheus"), "run `.ci/install --clients`"
     base, ports = free_base_port(), {"8000": free_port(), "9091": free_port()}
 
@@ -105,7 +105,7 @@ def test_the_guide_reaches_an_invoice(example, tmp_path):
         running.callback(child.send_signal, signal.SIGTERM)
         wait_until(lambda: is_listening(port) or child.poll() is not None)
 
-    guide = (ROOT / "docs/guide/paid-api.md").read_text()
+    guide = (ROOT / "examples/paid-api/README.md").read_text()
     steps = guide[guide.index("In the first, start") : guide.index("## Go to production")]
     blocks = re.findall(r"^```sh\n(.*?)^```\n(?:\n```text\n(.*?)^```)?", localise(steps), re.DOTALL | re.MULTILINE)
     assert sum(bool(expected) for _, expected in blocks) == steps.count("```text")
