@@ -1,6 +1,18 @@
 //! The cluster's decision logic: placement, membership, failover, replication and handoff.
 //!
-//! The glossary in the manual defines terms such as slot, series, owner and standby.
+//! `docs/guide/concepts.md` defines the terms that users meet, such as key, owner and standby. The code adds these:
+//!
+//! - A *member* is a node that has joined the cluster. Its *phase* is joining, active or leaving.
+//! - An *incarnation*, or boot, is one run of a node's process. Its *generation* increases at each start.
+//! - An *absent* member disappeared without leaving, so it may still be running behind a partition. It remains a
+//!   *voter* for a while, which means that it counts towards the majority.
+//! - A *slot* is a group of keys, and the *placement* assigns each slot an owner and a standby. A *view* is a node's
+//!   member list and the placement computed from it.
+//! - A slot's *holder* decides its checks at present, and differs from the owner during a handoff. A node *opens* a
+//!   slot when it starts deciding, and *closes* it when it stops. The *successor* becomes the owner if the owner leaves.
+//! - A *follower*, such as a standby or a joining node, receives the replication stream of a *source*. A changed counter
+//!   is *due* if it is to be replicated by a deadline, and *urgent* if at once.
+//! - A cluster is *settled* while no member is absent or restoring its counters, and no slot moves.
 //!
 //! Everything here is a pure state machine. Events go in through `handle_*`, and actions come out as return values or
 //! through `poll_*`. The caller passes `now` from one monotonic clock. The crate has no sockets, tasks, timers, clocks

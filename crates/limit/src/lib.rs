@@ -1,6 +1,6 @@
 //! Rate limit policies, rules and units, and the types of a check.
 //!
-//! The glossary in the manual defines terms such as slot, series, owner and standby.
+//! `docs/guide/concepts.md` defines terms such as key and owner, and `docs/internals/architecture.md` slot and series.
 //!
 //! The crate is pure: callers pass in the time as [`Nanos`] of one monotonic clock. It depends on no clock, I/O, async
 //! runtime or serde, and contains no wire formats or cluster code.

@@ -1,6 +1,6 @@
 //! The runtime of a Tollgate node: runs the state machines of `tollgate_cluster` with QUIC, TLS and timers.
 //!
-//! The glossary in the manual defines terms such as slot, series, owner and standby.
+//! `docs/guide/concepts.md` defines terms such as key and owner, and `docs/internals/architecture.md` slot and series.
 //!
 //! The caller supplies the clock, randomness, socket and DNS resolver ([`Surroundings`]), so the same code runs
 //! in production and in the simulator. Front ends such as HTTP live elsewhere and use the [`Node`] facade.
