@@ -74,7 +74,7 @@ fn the_limits_of_the_documentation_are_valid() {
     assert!(file.policies.policy("login").is_some());
     assert_eq!(file.settings.of("login").deny_status, 403);
     let file = limits_shown_in("docs/guide/policies.md");
-    for policy in ["api", "jobs"] {
+    for policy in ["default", "jobs", "vendor"] {
         assert!(file.policies.policy(policy).is_some(), "{policy}");
     }
 }

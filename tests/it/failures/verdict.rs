@@ -14,7 +14,7 @@ use crate::harness::{
 };
 
 const HOURLY: &str = "limit = [{ name = 'a', key = ['user'], limit = 20, window = '1h' }]";
-const README: &str = include_str!("../../../README.md");
+const GUIDE: &str = include_str!("../../../docs/guide/policies.md");
 const PAID_API: &str = include_str!("../../../examples/paid-api/policies.toml");
 const ALGORITHMS: [&str; 6] = [
     "algorithm = 'sliding-window'",
@@ -96,8 +96,9 @@ fn each_algorithm(size: &str) -> String {
     format!("limit = [{}]", String::from_iter(limits))
 }
 
-fn readme_policies() -> &'static str {
-    let (_, rest) = README.split_once("```toml\n").unwrap();
+fn plans_and_quotas() -> &'static str {
+    let (_, section) = GUIDE.split_once("## Plans and quotas").unwrap();
+    let (_, rest) = section.split_once("```toml\n").unwrap();
     rest.split_once("```").unwrap().0
 }
 
@@ -368,7 +369,7 @@ fn twenty_runs_on_a_healthy_cluster_raise_no_false_alarm() {
         (each_algorithm("limit = 3, window = '1s'"), by_index.clone()),
         (each_algorithm("limit = 30, window = '3s'"), by_index),
         (
-            readme_policies().to_owned(),
+            plans_and_quotas().to_owned(),
             vec!["plan=free".to_owned(), "customer=".to_owned()],
         ),
         (PAID_API.to_owned(), paid),

@@ -1,4 +1,4 @@
-//! Runs the README's commands and policy with the built binary, on free ports.
+//! Runs the commands and policies of the README and of "Write limits" with the built binary, on free ports.
 
 use std::{fs, os::unix::fs::symlink, process::Command};
 
@@ -7,53 +7,71 @@ use tempfile::TempDir;
 
 use crate::harness::{Dev, DevOptions, PATIENT, text, tollgate};
 
+const GUIDE: &str = include_str!("../../../docs/guide/policies.md");
 const README: &str = include_str!("../../../README.md");
 const SAMPLE_POLICIES: &str = include_str!("../../../src/command/dev/sample_policies.toml");
 
 #[test]
 fn the_commands_and_the_policy_work() {
-    let mut terminal = Terminal::new();
+    let mut terminal = Terminal::new(README);
     let mut outputs = String::new();
-    for command in commands() {
+    for command in commands(README) {
         // The first is running now, and the others have tests of their own.
         if !["cargo test", "docker/chaos"].contains(&&*command) && !command.contains("curl ") {
             outputs.push_str(&terminal.run(&command));
         }
     }
     assert!(outputs.contains("3 active"), "{outputs}");
-    for line in code_blocks("text")[2].lines() {
-        let start = line.trim_end_matches("...");
-        assert!(outputs.contains(start), "{line}: {outputs}");
-    }
 
     // The last command started a cluster with the README's policy.
-    for (check, remaining) in [
+    for (key, remaining) in [("a", 19), ("a", 18), ("b", 19)] {
+        let response = terminal.check(&format!("header.x-api-key={key}"));
+        assert_eq!(response["limits"][0]["remaining"], remaining, "{response}");
+    }
+}
+
+#[test]
+fn the_plans_and_quotas_of_the_guide_work() {
+    let (_, section) = GUIDE.split_once("## Plans and quotas").unwrap();
+    let mut terminal = Terminal::new(section);
+    terminal.run(
+        &commands(README)
+            .into_iter()
+            .find(|it| it.starts_with("export"))
+            .unwrap(),
+    );
+    terminal.run("tollgate dev --policies policies.toml");
+    let output = terminal.run(&commands(section)[0]);
+    for line in code_blocks(section, "text")[0].lines() {
+        let start = line.trim_end_matches("...");
+        assert!(output.contains(start), "{line}: {output}");
+    }
+    for (attributes, remaining) in [
         ("customer=a plan=free", [19, 999]),
         ("customer=b plan=pro", [599, 99_999]),
     ] {
-        let output = terminal.run(&format!("tollgate check {check}"));
-        let response: Value = serde_json::from_str(&output).unwrap();
+        let response = terminal.check(attributes);
         let left = [0, 1].map(|limit| &response["limits"][limit]["remaining"]);
-        assert_eq!(left, remaining, "{output}");
+        assert_eq!(left, remaining, "{response}");
     }
 }
 
 mod programs {
-    use super::{Terminal, code_blocks, commands};
+    use super::{README, Terminal, code_blocks, commands};
 
     #[test]
     #[ignore = "needs curl"]
     fn three_nodes_share_the_first_count() {
-        let mut terminal = Terminal::new();
-        let outputs = commands()[..2]
+        let mut terminal = Terminal::new(README);
+        let outputs = commands(README)[..2]
             .iter()
             .map(|it| terminal.run(it))
             .collect::<String>();
-        assert_eq!(outputs.replace('\r', ""), code_blocks("text")[1]);
+        assert_eq!(outputs.replace('\r', ""), code_blocks(README, "text")[1]);
     }
 }
 
-/// A shell in a directory laid out like a built checkout, with the README's policy saved in it.
+/// A shell in a directory laid out like a built checkout, with a page's first policy saved in it.
 struct Terminal {
     directory: TempDir,
     exports: String,
@@ -61,13 +79,13 @@ struct Terminal {
 }
 
 impl Terminal {
-    fn new() -> Self {
+    fn new(page: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
         let debug = root.join("target/debug");
         fs::create_dir_all(&debug).unwrap();
         symlink(tollgate().get_program(), debug.join("tollgate")).unwrap();
-        fs::write(root.join("policies.toml"), code_blocks("toml")[0]).unwrap();
+        fs::write(root.join("policies.toml"), code_blocks(page, "toml")[0]).unwrap();
         Self {
             directory,
             exports: String::new(),
@@ -90,6 +108,10 @@ impl Terminal {
             _ => panic!("this test does not know how to run `{command}`"),
         }
         String::new()
+    }
+
+    fn check(&mut self, attributes: &str) -> Value {
+        serde_json::from_str(&self.run(&format!("tollgate check {attributes}"))).unwrap()
     }
 
     fn start_cluster(&mut self, policies: &str) {
@@ -121,16 +143,16 @@ impl Terminal {
     }
 }
 
-/// The README's shell commands in order, without comments. A loop is one command.
-fn commands() -> Vec<String> {
-    let script = code_blocks("sh").concat().replace("\\\n", "");
+/// A page's shell commands in order, without comments. A loop is one command.
+fn commands(page: &str) -> Vec<String> {
+    let script = code_blocks(page, "sh").concat().replace("\\\n", "");
     let script = script.replace("do\n", "do").replace("\ndone", "; done");
     let lines = script.lines().filter_map(|line| line.split(" #").next());
     lines.map(|line| line.trim().to_owned()).collect()
 }
 
-fn code_blocks(language: &str) -> Vec<&'static str> {
+fn code_blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
     let fence = format!("```{language}\n");
-    let blocks = README.split(&fence).skip(1);
+    let blocks = page.split(&fence).skip(1);
     blocks.filter_map(|rest| rest.split("```").next()).collect()
 }
