@@ -1,4 +1,28 @@
-//! A service that is its own node. `docs/guide/embedding.md` says how to run it.
+//! An axum service that is its own node. The documentation of `tollgate-embedded` explains the design.
+//!
+//! It reads three variables: `HTTP` is its own address, `UDP` is the address at which peers reach its node, and `SEEDS`
+//! lists the peers to join. To try two replicas, build it with `cargo build --example embedded`, copy it to an empty
+//! folder as `service`, and run there:
+//!
+//! ```sh
+//! tollgate keygen --out cluster.secret
+//! echo 'limit = [{ name = "all", limit = 5, window = "1m" }]' > policies.toml
+//! export SEEDS=127.0.0.1:7601,127.0.0.1:7602
+//! UDP=127.0.0.1:7601 HTTP=127.0.0.1:8001 ./service &
+//! UDP=127.0.0.1:7602 HTTP=127.0.0.1:8002 ./service &
+//! sleep 3
+//! for port in 8001 8002 8001 8002 8001 8002; do curl "http://127.0.0.1:$port/"; done
+//! ```
+//!
+//! The replicas share the limit, so they serve five requests and refuse the sixth. Behind a load balancer, also give
+//! the layer its `trusted_proxies`.
+//!
+//! To add an ordinary node, give it the same secret and policies. `tollgate status`, `top`, `tap` and `overrides` then
+//! reach all three members through it:
+//!
+//! ```sh
+//! tollgate node --policies policies.toml --secret-file cluster.secret --quic 127.0.0.1:7603 --join $SEEDS
+//! ```
 #![expect(
     clippy::disallowed_methods,
     clippy::print_stderr,

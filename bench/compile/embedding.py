@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Counts the crates of the embedding guide's service, and measures the CPU time of its debug build.
+"""Counts the crates of `examples/embedded.rs`, and measures the CPU time of its debug build.
 
 It builds the service of each checkout at the same time, outside the checkout, with one job each.
 """
@@ -14,8 +14,8 @@ from pathlib import Path
 
 
 def create_service(checkout: Path, folder: Path) -> None:
-    guide = (checkout / "docs/guide/embedding.md").read_text()
-    dependencies = guide.split("```toml\n")[1].split("```")[0]
+    documentation = (checkout / "crates/embedded/src/lib.rs").read_text().replace("//! ", "")
+    dependencies = documentation.split("```toml\n")[1].split("```")[0]
     dependencies = dependencies.replace('git = "file:///path/to/tollgate"', f'path = "{checkout}/crates/embedded"')
     (folder / "Cargo.toml").write_text(f'[package]\nname = "service"\nedition = "2024"\n{dependencies}')
     (folder / "src").mkdir()

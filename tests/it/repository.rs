@@ -6,5 +6,4 @@ mod links;
 pub(crate) mod manifests;
 mod readme;
 mod reference_tables;
-mod rust_examples;
 mod tidy;

@@ -11,6 +11,9 @@ use crate::{Node, StartError};
 ///
 /// With policies alone, the node is a cluster of its own. It then keeps everything in memory, opens no TCP port, and
 /// has a free UDP port on loopback. These settings win over those of a `node.toml`. No `TOLLGATE_*` variable is read.
+///
+/// Without a [`config_file`](Self::config_file), the node has no data directory. It then gets a new ID at each start.
+/// It also keeps no last good policies, so it does not start if any file of its policy folder is invalid.
 #[derive(Clone)]
 #[must_use]
 pub struct Builder {
@@ -42,12 +45,16 @@ impl Builder {
     }
 
     /// Reads all other settings from a `node.toml`. The node then has a data directory.
+    ///
+    /// The file is read as usual, except that `persistence` defaults to `false` and `data_dir` to `"data"`, the node
+    /// serves HTTP over TCP only if you set `http.listen`, and `policies` and `[log]` are ignored.
     pub fn config_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.overrides.config = Some(path.into());
         self
     }
 
-    /// Adds members or DNS names through which to join a cluster, as `HOST` or `HOST:PORT`. This needs its secret.
+    /// Adds members or DNS names through which to join a cluster, as `HOST`, `HOST:PORT` or `dns:NAME`. This needs its
+    /// secret.
     pub fn seeds(mut self, seeds: impl IntoIterator<Item: Into<String>>) -> Self {
         self.seeds.extend(seeds.into_iter().map(Into::into));
         self

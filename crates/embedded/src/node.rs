@@ -27,6 +27,10 @@ const THREAD_POLLS: u32 = 1_000;
 
 /// A running node. It has all the calls of a [`Client`].
 ///
+/// A key that the node owns is decided on the caller's thread. Everything else runs on the node's threads, so a
+/// blocked application delays no peer. A call that needs a peer has the node's `check_deadline_ms` and fallback. At
+/// most 256 do so at once, and further calls wait for their turn.
+///
 /// The node runs until it [leaves](Self::leave), or until this handle and all its [clients](Self::client) are dropped.
 /// The last drop leaves too, and blocks its thread until that is done.
 ///
@@ -59,7 +63,7 @@ impl Node {
         Ok(Self { client, host })
     }
 
-    /// A client of this node, for a tower layer or another task. It has the adjust right.
+    /// A client of this node, for a tower layer or another task. It may make every call.
     #[must_use]
     pub fn client(&self) -> Client {
         self.client.clone()

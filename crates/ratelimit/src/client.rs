@@ -48,8 +48,8 @@ const LONGEST_RELEASE_WAIT: Duration = Duration::from_secs(1);
 
 /// A client of one cluster. Clones are cheap and share one connection, which closes when the last is dropped.
 ///
-/// Checks, reports and the refunds that a limit asks for need no special right. Every other call needs a
-/// certificate with the adjust right. Each request completes or fails within the client's deadline.
+/// Checks, reports, releases and the refunds that a limit asks for need no special permission. Every other call needs a
+/// certificate from `--allow-adjust`. Each request completes or fails within the client's deadline.
 #[derive(Clone, Debug)]
 pub struct Client {
     route: Route,
@@ -152,7 +152,7 @@ impl Client {
         }
     }
 
-    /// Like [`Self::check`], but also returns a receipt for a later refund or report.
+    /// Like [`Self::check`], but also returns a decision ID for a later refund or report.
     ///
     /// # Errors
     /// [`CallError`] if there is no decision. A refusal is not an error.
@@ -172,7 +172,7 @@ impl Client {
             .map(Decision::new)
     }
 
-    /// As [`Self::reserve`], but the receipt lasts at least `ttl`, even if the limits' windows are shorter.
+    /// As [`Self::reserve`], but the decision ID lasts at least `ttl`, even if the limits' windows are shorter.
     ///
     /// # Errors
     /// [`CallError`], also if `ttl` is zero or over an hour.
@@ -204,7 +204,7 @@ impl Client {
     /// Replaces an estimate with the actual cost, even if that exceeds the limit.
     ///
     /// # Errors
-    /// [`CallError`]. Retrying is safe, because a receipt takes effect once.
+    /// [`CallError`]. Retrying is safe, because a decision ID can be used once.
     pub async fn settle(
         &self,
         receipt: &Receipt,
@@ -221,15 +221,15 @@ impl Client {
         .await
     }
 
-    /// Removes the charge of a receipt. Permits stay held.
+    /// Removes the charge of a decision. Permits stay held.
     ///
     /// # Errors
-    /// [`CallError`]. Retrying is safe, because a receipt takes effect once.
+    /// [`CallError`]. Retrying is safe, because a decision ID can be used once.
     pub async fn refund(&self, receipt: &Receipt) -> Result<Vec<AdjustedLimit>, CallError> {
         self.adjusted(&Request::Refund(receipt.as_str())).await
     }
 
-    /// Subtracts a check's cost from its limits without a receipt, oldest counts first.
+    /// Subtracts a check's cost from its limits without a decision ID, oldest counts first.
     ///
     /// # Errors
     /// [`CallError`]. Retrying after a timeout can refund twice.
@@ -240,7 +240,7 @@ impl Client {
     /// Reports an outcome to limits that count failures. A success removes the charge.
     ///
     /// # Errors
-    /// [`CallError`]. Retrying is safe, because a receipt takes effect once.
+    /// [`CallError`]. Retrying is safe, because a decision ID can be used once.
     pub async fn report(
         &self,
         receipt: &Receipt,

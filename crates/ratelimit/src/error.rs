@@ -67,14 +67,14 @@ impl CheckError {
     }
 }
 
-/// The error of a call that returns or takes a receipt.
+/// The error of a call that returns or takes a decision ID.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CallError {
     /// The connected node is too old for this call. Nothing was changed.
     #[error("the node is too old for this call; upgrade it or use HTTP")]
     Unsupported,
-    /// The node rejected the certificate or the receipt. Nothing was changed.
+    /// The node rejected the certificate or the decision ID. Nothing was changed.
     #[error(transparent)]
     Rejected(Rejection),
     /// An error that a check can also have. It says whether the call may have taken effect.

@@ -1,43 +1,134 @@
-//! The Rust client of Tollgate, over QUIC.
+//! The Rust client of Tollgate, a distributed rate limiter, over QUIC.
 //!
-//! A [`Client`] multiplexes checks over one connection to one node of a cluster, and connects to the next
-//! node if that connection is lost. Concurrent checks are batched into one write, but no check is delayed to
-//! fill a batch. Every check completes within its deadline, and every queue is bounded. The connection has its own
-//! thread, so a busy application cannot starve it.
+//! A [`Client`] multiplexes checks over one connection to one node of a cluster, and connects to the next node if that
+//! connection is lost. Concurrent checks are batched into one write, but no check is delayed to fill a batch. Every
+//! check completes within its deadline, and every queue is bounded. The connection has its own thread, so a busy
+//! application cannot starve it.
+//!
+//! The feature `tower` adds the module `tower`, with middleware for axum and a load shedder. The crate
+//! `tollgate-embedded` runs a node inside your process, and offers the same client.
+//!
+//! ```toml
+//! tollgate-ratelimit = { git = "file:///path/to/tollgate", features = ["tower"] }
+//! ```
+//!
+//! Depend on it by path or Git URL. **The `tollgate-client` that `cargo add` finds belongs to an unrelated project**,
+//! although this crate's log targets start with `tollgate_client`.
+//!
+//! # Check a request
+//!
+//! The client needs a certificate, which takes the place of the other libraries' token. Issue one from the cluster's
+//! secret, which a single node keeps in `tollgate-data/secret`:
+//!
+//! ```sh
+//! tollgate certs issue --secret-file secret --client billing --out clients
+//! ```
+//!
+//! That writes the three files below to `clients`, and the cluster's name is `tollgate`. With an external CA, pass
+//! `--authority DIR` instead of the secret, and use the name in `cluster.toml`.
 //!
 //! ```no_run
-//! # use tollgate_ratelimit::{Check, Client, ClientConfig, Trust};
-//! # async fn ask(ca_pem: &[u8]) -> Result<(), Box<dyn std::error::Error>> {
-//! let trust = Trust::from_pem(ca_pem)?;
-//! let config = ClientConfig::new("tollgate", vec!["127.0.0.1:7601".parse()?], trust);
+//! use std::{fs, time::Duration};
+//!
+//! use tollgate_ratelimit::{Check, Client, ClientConfig, Credentials, Trust};
+//!
+//! # async fn ask() -> Result<bool, Box<dyn std::error::Error>> {
+//! let trust = Trust::from_pem(&fs::read("authority.pem")?)?;
+//! let credentials = Credentials::from_pem(&fs::read("billing.pem")?, &fs::read("billing.key")?)?;
+//! let mut config = ClientConfig::new("tollgate", vec!["127.0.0.1:7601".parse()?], trust);
+//! config.credentials = Some(credentials);
+//!
+//! // This needs a tokio runtime. The client connects on its own thread, and keeps trying.
 //! let client = Client::start(config)?;
-//! client.connected(std::time::Duration::from_secs(2)).await?;
-//! let check = Check::policy("default").attribute("ip", "203.0.113.7");
-//! match client.check(&check).await {
-//!     Ok(answer) if answer.is_allowed() => { /* serve */ }
-//!     Err(error) if error.is_unanswered() => { /* serve: fail open */ }
-//!     Ok(_) | Err(_) => { /* refuse: an end user can cause the other errors */ }
+//! if let Err(error) = client.connected(Duration::from_secs(2)).await {
+//!     eprintln!("rate limits are not enforced yet: {error}");
 //! }
-//! # Ok(())
+//!
+//! let check = Check::policy("default").attribute("ip", "203.0.113.7");
+//! let is_allowed = match client.check(&check).await {
+//!     Ok(answer) => answer.is_allowed(),
+//!     Err(error) if error.is_unanswered() => {
+//!         eprintln!("admitting a request unchecked: {error}");
+//!         true
+//!     }
+//!     // The check is invalid, or the client is overloaded.
+//!     Err(error) => return Err(error.into()),
+//! };
+//! # Ok(is_allowed)
 //! # }
 //! ```
 //!
-//! With a certificate that has the adjust right, a client can also correct charges and hold permits:
+//! **Do not fail open on every error.** The node rejects a value with control characters or of over 1,024 bytes, so an
+//! end user could lift the limit with a newline. The client logs its first invalid check. To count such a value
+//! instead, pass it through [`fit_value`].
+//!
+//! [`ClientConfig::from_env`] takes the nodes from `TOLLGATE_URL`. On a [`Check`], add `.cost(5)` to charge more than
+//! 1, or `.peek()` to charge nothing. For an [`InlineLimit`], start with [`Check::inline`]; the attributes then form
+//! the key.
+//!
+//! # Reserve and settle
+//!
+//! Calls that can lift a limit need a certificate that was issued with `--allow-adjust`. This reserves 2,000 tokens,
+//! and then settles the actual number, or refunds them if the work fails:
 //!
 //! ```no_run
 //! # use tollgate_ratelimit::{CallError, Check, Client, Usage};
+//! # async fn generate() -> Result<u64, ()> { Ok(1372) }
 //! # async fn work(client: Client) -> Result<(), CallError> {
-//! let job = Check::policy("jobs").attribute("customer", "c1");
-//! let Ok(_permit) = client.acquire(&job).await? else { return Ok(()) };
-//! let reserved = client.reserve(&Check::policy("api").attribute("api_key", "k1").cost(50)).await?;
+//! let estimate = Check::policy("model").attribute("customer", "c1").attribute("tokens", "2000");
+//! let reserved = client.reserve(&estimate).await?;
 //! if reserved.answer.is_allowed() {
-//!     client.settle(&reserved.receipt, &Usage::new().cost(37)).await?;
+//!     match generate().await {
+//!         Ok(tokens) => client.settle(&reserved.receipt, &Usage::new().attribute("tokens", tokens)).await?,
+//!         Err(_) => client.refund(&reserved.receipt).await?,
+//!     };
 //! }
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! The `tower` feature adds middleware for axum and a load shedder.
+//! A [`Receipt`] holds a decision ID. A plain check returns none, so use [`Client::check_with_receipt`] if you will
+//! refund or report it.
+//!
+//! After a timeout, you can safely repeat `settle`, `refund`, `report`, `release` and `pause`.
+//! [`Rejection::ReceiptUsed`] may then mean that the first attempt worked. The other calls can take effect twice. A
+//! counter that is missing after a crash is a transient error. These calls return their errors to you; only the
+//! middleware tells the cluster of a refund that it gave up, with a later check.
+//!
+//! # Hold a permit
+//!
+//! [`Client::acquire`] takes a permit from the policy's concurrency limits, or returns the refusal:
+//!
+//! ```no_run
+//! # use tollgate_ratelimit::{CallError, Check, Client};
+//! # async fn run_job() {}
+//! # async fn work(client: Client) -> Result<(), CallError> {
+//! match client.acquire(&Check::policy("jobs").attribute("customer", "c1")).await? {
+//!     Ok(_permit) => run_job().await, // released at the end of this arm
+//!     Err(refusal) => eprintln!("retry after {:?}", refusal.retry_after()),
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! Dropping a [`Permit`] releases it in the background, so call [`Permit::release`] before the process exits. A permit
+//! expires at its `ttl`, even if it is still held.
+//!
+//! # The TLS provider
+//!
+//! The crate uses rustls with the provider ring, unless you choose the feature `aws-lc-rs`. It never installs a
+//! provider for the process. Nodes and clients with different providers work together.
+//!
+//! **If your service uses rustls too, choose the provider that it uses.** rustls selects its provider from Cargo's
+//! features, so your own call of `rustls::ClientConfig::builder()` panics if both are on. Its default features turn on
+//! aws-lc-rs. If `cargo tree --invert aws-lc-rs` lists `rustls`, write:
+//!
+//! ```toml
+//! tollgate-ratelimit = { git = "file:///path/to/tollgate", default-features = false, features = ["aws-lc-rs", "tower"] }
+//! ```
+//!
+//! A manifest with `default-features = false` must name `ring` or `aws-lc-rs`. If other dependencies turn both on, call
+//! `rustls::crypto::aws_lc_rs::default_provider().install_default()` at the start of `main`.
 
 #![warn(missing_docs, clippy::missing_errors_doc, clippy::missing_panics_doc)]
 

@@ -1,11 +1,11 @@
-//! Receipts, and the actual costs that settle them.
+//! Decision IDs, and the actual costs that settle them.
 
 use std::fmt;
 
 use tollgate_limit::Nanos;
 use tollgate_wire::client::{Answer, ReceiptedAnswer};
 
-/// The answer to a check, with the receipt for adjusting its charge.
+/// The answer to a check, with the decision ID for adjusting its charge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[must_use = "the check may have been refused"]
@@ -29,7 +29,7 @@ impl Decision {
     }
 }
 
-/// A sealed record of a charge: the `id` or `permit_id` of the HTTP API. Either protocol accepts it.
+/// A decision ID or permit ID: the `id` or `permit_id` of the HTTP API. Either protocol accepts it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Receipt(String);
 

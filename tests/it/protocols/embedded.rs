@@ -1,7 +1,6 @@
 //! Nodes inside this process, alone and beside ordinary ones.
 
 use std::{
-    fs,
     net::{SocketAddr, TcpListener, UdpSocket},
     time::Duration,
 };
@@ -301,21 +300,4 @@ fn a_leave_beside_a_stalled_peer_is_not_silent() {
         "before all slots were handed over",
     ];
     assert!(warnings.iter().any(|words| log.contains(words)), "{log}");
-}
-
-#[test]
-fn the_guide_shows_the_example() {
-    let read = |path| fs::read_to_string(format!("{}/{path}", env!("CARGO_MANIFEST_DIR"))).unwrap();
-    let (guide, example) = (
-        read("docs/guide/embedding.md"),
-        read("examples/embedded.rs"),
-    );
-    let service = guide
-        .split("```rust\n")
-        .nth(1)
-        .unwrap()
-        .split("```")
-        .next()
-        .unwrap();
-    assert!(example.ends_with(service));
 }

@@ -26,7 +26,7 @@ impl Permit {
         }
     }
 
-    /// The answer, and the receipt for the policy's other limits, which a release does not refund.
+    /// The answer, and the decision ID for the policy's other limits, which a release does not refund.
     pub const fn decision(&self) -> &Decision {
         &self.decision
     }

@@ -21,21 +21,65 @@ use crate::{Check, Client, InlineLimit, Subject};
 
 const MAX_TRUSTED_PROXIES: usize = 256;
 
-/// Middleware that applies a policy to each request, for axum and other services of `http` requests.
+/// Middleware that applies a policy to each request, for axum 0.8 and other services of `http` requests.
+///
+/// It takes the client of a sidecar or of an embedded node. The node reads each request and chooses the response, so a
+/// policy means the same as in the other languages, whose responses `docs/reference/clients.md` describes.
 ///
 /// ```no_run
+/// # use std::net::SocketAddr;
 /// # use axum::{Router, routing::get};
 /// # use tollgate_ratelimit::{Client, tower::RateLimitLayer};
-/// # async fn serve(client: Client, listener: tokio::net::TcpListener) -> std::io::Result<()> {
-/// let app = Router::new().route("/", get(async || "served")).layer(RateLimitLayer::new(client, "api"));
-/// axum::serve(listener, app.into_make_service_with_connect_info::<std::net::SocketAddr>()).await
+/// # #[derive(Clone)]
+/// # struct User { plan: String }
+/// # async fn serve(client: Client, listener: tokio::net::TcpListener) -> Result<(), Box<dyn std::error::Error>> {
+/// let layer = RateLimitLayer::new(client, "api")
+///     .trusted_proxies(["10.0.0.0/8"])?
+///     .attributes(|request| request.extensions.get::<User>().map(|user| ("plan", user.plan.clone())))
+///     .skip(|request| request.uri.path() == "/healthz");
+/// let app = Router::new().route("/", get(async || "served")).layer(layer);
+/// axum::serve(listener, app.into_make_service_with_connect_info::<SocketAddr>()).await?;
+/// # Ok(())
 /// # }
 /// ```
 ///
-/// An admitted request waits out a leaky bucket's delay, and has its [`RequestDecision`] as an extension. Requests
-/// also pass while the node is silent for 100 ms, or for the client's deadline if that is set.
-/// A check that the node rejects, as for an unknown
-/// policy, is logged and gets 500. Clones are cheap, and share their [`Statistics`].
+/// An admitted request waits out a leaky bucket's delay, and has its [`RequestDecision`] as an extension. A check that
+/// the node rejects, as for **an unknown policy, gets 500**, and the layer logs the cause. With a sidecar, a request
+/// whose description exceeds 128 KiB gets 431. Clones are cheap, and share their [`Statistics`].
+///
+/// - Give the layer its own `Router::layer` call. It needs a response body that converts from [`Bytes`], which those of
+///   `TraceLayer` and `CompressionLayer` in the same `ServiceBuilder` do not.
+/// - Put a timeout inside this layer, or the requests that it ends get no refund. A response waits at most 500 ms for
+///   the report of its status, which then continues in the background.
+/// - **Requests without a peer address share the `ip` `unknown`**, and the layer logs that once. To test a router
+///   without a socket, add axum's layer `MockConnectInfo` after this one.
+/// - Limits see the whole path, also inside `nest`, although `request.uri` in your closures lacks the prefix there.
+///   `HEAD` counts as `GET`. Of repeated cookies, the last counts.
+/// - A permit lasts until the end of axum's `Body`; with any other body type, until the response starts.
+///
+/// # When a node fails
+///
+/// A request waits while its node is alive, and passes unchecked while no node responds, unless you set
+/// [`fail_closed`](Self::fail_closed). The client's own thread watches the node, so a busy runtime does not look like
+/// an outage. Reconnecting needs no new file descriptor.
+///
+/// | Situation | Result |
+/// | --- | --- |
+/// | A check is slow, but the node answers other checks | The request waits. After 8 s, or twice `deadline` if that is longer, it is refused as `overloaded`. |
+/// | `max_in_flight` checks are waiting, 1 MiB is unsent, or the node's request budget is exhausted | The request is refused as `overloaded`. |
+/// | The only node is silent, or answers only probes for 5 s more | Requests pass until it responds. After 300 ms of silence, or three deadlines if you have changed `deadline`, the client cancels the checks and dials again. |
+/// | One of several nodes is silent, or answers no check for 500 ms | The client dials the next node, logs that, cancels the checks and repeats them there, once. Requests pass after 750 ms of silence. |
+/// | A working connection is lost | Checks wait for the next connection as long as they would for a silent node, and then pass. A check that the lost node had decided counts twice. |
+///
+/// A node counts as silent once it has sent nothing for 100 ms, or for the client's
+/// [`deadline`](crate::ClientConfig::deadline) if you have changed that. **Set it to 500 ms if the node has a CPU
+/// limit**, because a throttled node can be silent for longer. A node that waits for a distant owner still answers
+/// probes, so it is not silent. A busy node gets 5 ms more for each further waiting check, up to 500 ms in all, or 250
+/// ms if the client has another node to try.
+///
+/// The layer logs the warnings `requests were admitted unchecked` and `requests were refused as overloaded` at most
+/// once a second, each with a `count`. It also reports its unchecked requests to the cluster, and counts them in
+/// [`Statistics::passed_unanswered`].
 #[derive(Clone)]
 #[must_use]
 pub struct RateLimitLayer(Arc<Limiter>);
@@ -101,7 +145,8 @@ impl RateLimitLayer {
         Ok(self)
     }
 
-    /// Whether to refuse requests with 503 while no node responds. By default, they pass.
+    /// Whether to refuse requests with 503 while no node responds, or the node could not load the policy. By default,
+    /// they pass.
     pub fn fail_closed(mut self, fails_closed: bool) -> Self {
         Arc::make_mut(&mut self.0).fails_closed = fails_closed;
         self

@@ -28,22 +28,36 @@ use crate::clock;
 
 const PROBLEM: &str = r#"{"type":"about:blank","title":"Service Unavailable","status":503,"detail":"The service is overloaded"}"#;
 
-/// A worker-utilisation load shedder. All clones and their services share one measurement.
-///
-/// A request occupies a worker until the inner service returns its response or it is cancelled. While
-/// utilisation exceeds the target, the layer gradually sheds more, from [`Priority::Low`] upwards.
+/// Sheds low-priority requests while the service's own workers are busy. It needs no node.
 ///
 /// ```
 /// use tollgate_ratelimit::tower::{Priority, ShedConfig, ShedLayer};
 ///
 /// let shedder = ShedLayer::new(ShedConfig::new(64), |request| match request.uri.path() {
-///     "/charges" => Priority::Critical,
+///     "/charges" | "/healthz" => Priority::Critical,
 ///     "/reports" => Priority::Low,
-///     _ => Priority::Normal,
+///     _ if request.method.is_safe() => Priority::Normal,
+///     _ => Priority::High,
 /// })?;
+/// // Make it the outermost layer, so that shed requests use no quota.
 /// let router: axum::Router = axum::Router::new().layer(shedder);
 /// # Ok::<(), tollgate_ratelimit::tower::ShedConfigError>(())
 /// ```
+///
+/// Utilisation is the moving average of requests in flight, divided by `workers`, here 64. Set that to the size of the
+/// service's thread or connection pool. Above the target, the layer sheds a growing share of each class from
+/// [`Priority::Low`] upwards, with 503 and `Retry-After`. The change slows near the target, so a steady overload
+/// settles at the share that the service can handle. All clones and their services share one measurement.
+///
+/// To try the layer without refusing anything, set [`ShedConfig::shadow`]. [`statistics`](Self::statistics) then counts
+/// what would be shed. That overestimates if those requests slow the others down.
+///
+/// - A request is in flight until the inner service returns its response or it is cancelled, so streaming a body does
+///   not count.
+/// - The layer neither caps concurrency nor applies backpressure. Put a concurrency limit and a timeout inside it. If a
+///   queue builds during the ramp, the layer sheds more until it has drained.
+/// - The response body must implement `From<Bytes>`, like axum's `Body` and `Full<Bytes>`.
+/// - Do not take the priority from a header that callers control.
 #[derive(Clone, Debug)]
 pub struct ShedLayer(Arc<Shedder>);
 

@@ -17,7 +17,19 @@ use crate::{
 
 /// The decision on an HTTP request. A handler behind the middleware extracts it with `Extension<RequestDecision>`.
 ///
-/// A handler that makes its own check converts the [`Answer`], and returns its [`refusal`](Self::refusal).
+/// A handler that makes its own check converts the [`Answer`], and returns its [`refusal`](Self::refusal):
+///
+/// ```no_run
+/// # use axum::response::Response;
+/// # use tollgate_ratelimit::{Check, CheckError, Client, fit_value, tower::RequestDecision};
+/// # async fn reset_password(client: Client, name: &str) -> Result<Response, CheckError> {
+/// let check = Check::policy("reset-password").attribute("user", fit_value(name.trim()));
+/// if let Some(response) = RequestDecision::from(client.check(&check).await?).refusal() {
+///     return Ok(response); // 429, with Retry-After and the rate limit headers
+/// }
+/// # Ok(Response::default())
+/// # }
+/// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct RequestDecision {
