@@ -11,7 +11,6 @@ const CONFIGURATION: &str = include_str!("../../../docs/reference/configuration.
 const EVENTS: &str = include_str!("../../../docs/reference/events.md");
 const FAILURES: &str = include_str!("../../../docs/reference/failures.md");
 const MONITORING: &str = include_str!("../../../docs/reference/monitoring.md");
-const PERSISTENCE: &str = include_str!("../../../docs/reference/persistence.md");
 const POLICIES: &str = include_str!("../../../docs/reference/policies.md");
 
 /// The files that name metrics. A scrape would lack those of features that are off.
@@ -95,7 +94,6 @@ fn the_node_settings_match_the_parser() {
         ("", general),
         ("", logs),
         ("", EVENTS),
-        ("persistence.", PERSISTENCE),
         ("http.", sockets),
         ("grpc.", sockets),
         ("redis.", sockets),
@@ -136,9 +134,7 @@ fn the_policy_fields_match_the_parser() {
 }
 
 fn documented_metrics() -> BTreeSet<String> {
-    let mut names = first_column(MONITORING, "| Metric |");
-    names.extend(first_column(PERSISTENCE, "| Metric |"));
-    names
+    first_column(MONITORING, "| Metric |")
 }
 
 /// The fields that `command` lists when it rejects an unknown one in a TOML table.

@@ -92,7 +92,7 @@ impl Pod {
             fs::copy(cluster.join("localhost.key"), to.join("tls.key")).unwrap();
             return;
         }
-        // As docs/reference/containers.md has them made.
+        // As docs/guide/kubernetes.md has them made.
         let files: &[&str] = match volume["secret"]["secretName"].as_str() {
             None => &[],
             Some("tollgate-secret") => &["secret", "token", "service-token"],
