@@ -55,7 +55,8 @@ def istio():
 
 
 def nginx_web():
-    setup = nginx().insert_before("upstream tollgate", cors("nginx")).insert_before("add_header Retry-After", cors("nginx", 1))
+    setup = nginx().insert_before("upstream tollgate", cors("nginx"))
+    setup.insert_before("add_header Retry-After", cors("nginx", 1))
     return setup.insert_before(NGINX_SERVICE, websockets("nginx"))
 
 
@@ -68,13 +69,15 @@ def traefik_web():
 
 
 def haproxy_web():
-    setup = haproxy().insert_before("server service", cors("haproxy")).insert_before("http-request lua.tollgate", jwt("haproxy"))
+    setup = haproxy().insert_before("server service", cors("haproxy"))
+    setup.insert_before("http-request lua.tollgate", jwt("haproxy"))
     setup.files["issuer.pem"] = JWT["pem"]
     return setup
 
 
 def envoy_web():
-    setup = envoy().insert_before("stat_prefix: site", cors("envoy") + websockets("envoy")).insert_before(ENVOY_CHECK, jwt("envoy"))
+    setup = envoy().insert_before("stat_prefix: site", cors("envoy") + websockets("envoy"))
+    setup.insert_before(ENVOY_CHECK, jwt("envoy"))
     setup.files["jwks.json"] = json.dumps(JWT["jwks"])
     return setup
 
@@ -116,7 +119,8 @@ def haproxy_tls():
 
 def envoy_tls():
     setup = envoy().insert_before("- { key: x-envoy", '- { key: Tollgate-Token, value: "TOKEN" }')
-    return setup.replace("7600 }\n", f"7600 }}\n{' ' * 16}{tls("envoy")}").insert_before("circuit_breakers", tls("envoy", 1))
+    setup.replace("7600 }\n", f"7600 }}\n{' ' * 16}{tls('envoy')}")
+    return setup.insert_before("circuit_breakers", tls("envoy", 1))
 
 
 WEB = {"nginx": nginx_web, "caddy": caddy_web, "traefik": traefik_web, "haproxy": haproxy_web, "envoy": envoy_web}

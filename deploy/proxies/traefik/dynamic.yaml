@@ -16,7 +16,7 @@ http:
         address: http://127.0.0.1:7699/v1/forward-auth/api
         trustForwardHeader: false
         maxResponseBodySize: 1048576
-    # For use behind a CDN or balancer, which may pass these headers on from the client.
+    # For use behind a load balancer or CDN, which may pass these headers on from the client.
     outer-proxy:
       headers: { customRequestHeaders: { X-Forwarded-Method: "", X-Forwarded-Uri: "", X-Forwarded-Host: "" } }
     withdraw:

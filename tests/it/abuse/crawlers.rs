@@ -1,4 +1,4 @@
-//! The guide to crawlers, files of networks, and the notes on rules that would not apply.
+//! The guide's limits for crawlers, files of networks, and the notes on rules that would not apply.
 
 use std::{fmt::Write as _, fs};
 
@@ -40,7 +40,9 @@ fn is_admitted(host: &Host, ip: &str) -> bool {
 #[test]
 fn each_limit_of_the_guide_refuses_its_crawler_and_spares_the_others() {
     let host = Host::new();
-    let blocks = include_str!("../../../docs/guide/crawlers.md").split("```");
+    let guide = include_str!("../../../docs/guide/bans.md");
+    let (_, section) = guide.split_once("\n## Crawlers\n").unwrap();
+    let blocks = section.split("```");
     host.write(
         "policies.toml",
         String::from_iter(blocks.filter_map(|block| block.strip_prefix("toml"))),

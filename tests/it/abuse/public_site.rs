@@ -41,9 +41,15 @@ pub(crate) fn banned(dev: &Dev) -> Vec<String> {
 }
 
 #[test]
-fn the_guide_shows_the_policy_and_links_the_log_settings() {
+fn the_guide_quotes_the_policy_and_the_readme_links_the_log_settings() {
     let guide = include_str!("../../../docs/guide/bans.md");
-    assert!(guide.contains(&format!("\n{}```", example("policies.toml"))));
+    let mut blocks = guide.split("```");
+    let limit = blocks.find_map(|block| block.strip_prefix("toml")).unwrap();
+    assert!(
+        example("policies.toml").contains(&format!("{limit}\n")),
+        "{limit}"
+    );
+    let readme = example("README.md");
     for name in [
         "nginx.conf",
         "Caddyfile",
@@ -51,7 +57,7 @@ fn the_guide_shows_the_policy_and_links_the_log_settings() {
         "haproxy.cfg",
         "envoy.yaml",
     ] {
-        assert!(guide.contains(&format!("/public-site/{name})")), "{name}");
+        assert!(readme.contains(&format!("]({name})")), "{name}");
     }
 }
 
@@ -60,15 +66,16 @@ fn the_policy_spares_the_visitors_and_refuses_the_abusers() {
     let folder = Path::new(FOLDER);
     let checked = assert_exit(folder, "policies check --strict policies.toml", 0, "valid");
     assert!(!checked.contains("note:"), "{checked}");
-    for log in ["visitors.csv", "abusers.csv"] {
-        let test = format!("backtest --policies policies.toml --log {log} --expect");
+    let readme = example("README.md");
+    let tests = Vec::from_iter(
+        readme
+            .lines()
+            .filter_map(|line| line.strip_prefix("tollgate ")),
+    );
+    assert_eq!(tests.len(), 2, "{tests:?}");
+    for (test, log) in tests.into_iter().zip(["visitors.csv", "abusers.csv"]) {
         let rows = example(log).lines().count() - 1;
-        assert_exit(
-            folder,
-            &test,
-            0,
-            &format!("Rows tested: {rows}, failed: 0."),
-        );
+        assert_exit(folder, test, 0, &format!("Rows tested: {rows}, failed: 0."));
     }
 }
 

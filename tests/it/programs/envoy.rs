@@ -1,4 +1,4 @@
-//! The rate limit service with a real Envoy, configured from `docs/guide/migrate.md`, and with grpcio.
+//! The rate limit service with a real Envoy, configured from `deploy/proxies/envoy-ratelimit`, and with grpcio.
 
 use std::{fs, process::Command, thread};
 

@@ -23,7 +23,7 @@ use self::{
         bans_only_abusers, bans_only_abusers_behind_two_proxies,
         bans_only_abusers_with_an_error_page, counts_padded_guesses,
     },
-    recipe::{CREDENTIALS, Recipe, Setup, code_block, edit},
+    recipe::{CREDENTIALS, Recipe, Setup, edit, guide_block},
     service::Service,
 };
 use crate::harness::{Dev, DevOptions, PATIENT, Signal, is_node, send_signal, until};
@@ -411,7 +411,7 @@ fn policies() -> String {
         ),
         ("limit = 100", "limit = 1000000"),
     ];
-    edit(code_block("Common setup", 0), &replacements) + include_str!("proxies/limits.toml")
+    edit(guide_block("Common setup", 0), &replacements) + include_str!("proxies/limits.toml")
 }
 
 /// The options of a single node.

@@ -1,4 +1,4 @@
-//! Runs the commands of the guide "From an access log to live limits".
+//! Runs the commands of the guide to backtests.
 
 use std::process::Command;
 
@@ -11,7 +11,7 @@ use crate::harness::{
     tollgate, until,
 };
 
-const GUIDE: &str = include_str!("../../../../docs/guide/first-limits.md");
+const GUIDE: &str = include_str!("../../../../docs/guide/backtest.md");
 
 #[test]
 fn the_commands_lead_from_a_log_to_live_limits() {

@@ -1,4 +1,4 @@
-//! Runs the recipes of `docs/reference/proxy-recipes.md`, each added to the recipe of a real proxy.
+//! Runs the additions in the READMEs of `deploy/proxies`, each in a real proxy.
 
 use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},
@@ -10,23 +10,56 @@ use std::{
 use serde_json::{Value, json};
 
 use super::{
-    DEADLINE, options, policies,
+    DEADLINE, LOGIN, options, policies,
     process::{Proxy, reserve_port},
-    recipe::{ENVOY_CHECK, ENVOY_ROUTES, Recipe, Setup, code_block},
+    recipe::{ENVOY_CHECK, ENVOY_ROUTES, Recipe, Setup, code_block, shipped},
     service::Service,
-    start,
+    start, until_status,
 };
 use crate::{
     harness::{Dev, text},
     programs::{page::browser::Page, program},
+    protocols::listeners::kill,
 };
 
 const NGINX_SERVICE: &str = "proxy_pass http://127.0.0.1:8080;\n    }\n}";
 
 /// The policy with a section's limit, lowered to two requests an hour.
 fn policies_with(section: &str) -> String {
-    let limit = code_block(section, 0).replace("limit = 10\n", "limit = 2\n");
+    let limit = code_block(&shipped("README.md"), section, 0);
+    let limit = limit.replace("limit = 10\n", "limit = 2\n");
     policies() + &limit.replace("\"1m\"", "\"1h\"")
+}
+
+#[test]
+#[ignore = "needs the proxies"]
+fn each_recipe_can_refuse_while_the_node_is_down() {
+    let readme = shipped("README.md");
+    let service = Service::start();
+    for recipe in Recipe::ALL {
+        let mut rows = readme
+            .lines()
+            .map(|line| Vec::from_iter(line.split('|').map(|cell| cell.trim_matches([' ', '`']))));
+        let name = format!("{recipe:?}");
+        let row = rows
+            .find(|row| {
+                row.get(1)
+                    .is_some_and(|cell| cell.eq_ignore_ascii_case(&name))
+            })
+            .unwrap();
+        let [_, _, from, to, status, _] = row[..] else {
+            panic!("the table has other columns: {row:?}");
+        };
+        let cluster = Dev::start(&options(&policies()));
+        let proxy = start(recipe.setup().replace(from, to), &cluster, service.address);
+        let client = proxy.client(2);
+        client.expect(200, LOGIN, &[]);
+        let served = service.requests();
+        kill(&cluster);
+        until_status(&client, status.parse().unwrap());
+        client.expect(status.parse().unwrap(), "GET /a", &[]);
+        assert_eq!(service.requests(), served, "{recipe:?}");
+    }
 }
 
 #[test]
@@ -65,33 +98,37 @@ fn a_script_from_another_origin_can_read_a_refusal() {
 }
 
 fn with_cors(recipe: Recipe, origin: &str) -> Setup {
-    let block = |index| code_block("CORS", index).replace("https://app.example.com", origin);
+    let block = |index| {
+        recipe
+            .snippet("CORS", index)
+            .replace("https://app.example.com", origin)
+    };
     let setup = recipe.setup();
     match recipe {
         Recipe::Nginx | Recipe::Nginx429 => setup
-            .insert_before("upstream tollgate", &block(1))
-            .insert_before("add_header Retry-After", &block(2)),
-        Recipe::Caddy | Recipe::OldestCaddy => setup.insert_before("forward_auth 127", &block(3)),
+            .insert_before("upstream tollgate", &block(0))
+            .insert_before("add_header Retry-After", &block(1)),
+        Recipe::Caddy | Recipe::OldestCaddy => setup.insert_before("forward_auth 127", &block(0)),
         Recipe::Traefik => setup
-            .insert_before("retry:\n", &block(4))
+            .insert_before("retry:\n", &block(0))
             .replace("[withdraw, retry]", "[cors, withdraw, retry]"),
-        Recipe::Haproxy => setup.insert_before("server service", &block(5)),
-        Recipe::Envoy => setup.insert_before(ENVOY_ROUTES, &block(6)),
+        Recipe::Haproxy => setup.insert_before("server service", &block(0)),
+        Recipe::Envoy => setup.insert_before(ENVOY_ROUTES, &block(0)),
     }
 }
 
 #[test]
 #[ignore = "needs the proxies"]
 fn websocket_handshakes_are_counted_and_admitted_ones_work() {
-    let block = |index| code_block("WebSockets", index);
+    let block = |recipe: Recipe| recipe.snippet("WebSockets", 0);
     let service = websocket_service();
     for recipe in Recipe::ALL {
         let cluster = Dev::start(&options(&policies_with("WebSockets")));
         let setup = match recipe {
             Recipe::Nginx | Recipe::Nginx429 => {
-                recipe.setup().insert_before(NGINX_SERVICE, &block(1))
+                recipe.setup().insert_before(NGINX_SERVICE, &block(recipe))
             }
-            Recipe::Envoy => recipe.setup().insert_before(ENVOY_ROUTES, &block(2)),
+            Recipe::Envoy => recipe.setup().insert_before(ENVOY_ROUTES, &block(recipe)),
             Recipe::Caddy | Recipe::OldestCaddy | Recipe::Traefik | Recipe::Haproxy => {
                 recipe.setup()
             }
@@ -155,17 +192,18 @@ fn read_head(stream: &mut BufReader<TcpStream>) -> String {
 #[test]
 #[ignore = "needs nginx, envoy and clients-python"]
 fn grpc_callers_get_resource_exhausted() {
-    let block = |index| code_block("gRPC", index);
+    let block = |index| Recipe::Nginx.snippet("gRPC", index);
     let nginx = Recipe::Nginx
         .setup()
         .replace(":8000;", ":8000 http2;")
-        .replace("proxy_pass http://127.0.0.1:7699;", &block(1))
-        .replace("return 429;", &block(2));
+        .replace("proxy_pass http://127.0.0.1:7699;", &block(0))
+        .replace("return 429;", &block(1));
     let envoy = || {
+        let block = |index| Recipe::Envoy.snippet("gRPC", index);
         Recipe::Envoy
             .setup()
-            .insert_before("load_assignment:\n        cluster_name: service", &block(3))
-            .insert_before(ENVOY_CHECK, &block(4))
+            .insert_before("load_assignment:\n        cluster_name: service", &block(0))
+            .insert_before(ENVOY_CHECK, &block(1))
     };
     for (mut setup, setting) in [(nginx, ""), (envoy(), ""), (envoy(), "refusal_page = true")] {
         setup.is_http2 = true;
@@ -192,17 +230,20 @@ fn grpc_callers_get_resource_exhausted() {
 #[test]
 #[ignore = "needs haproxy and envoy"]
 fn a_verified_claim_is_the_key_and_cannot_be_forged() {
-    let block = |index| code_block("JWT claims", index);
+    let block = |recipe: Recipe| recipe.snippet("JWT claims", 0);
     let fixture: Value = serde_json::from_str(include_str!("jwt.json")).unwrap();
     let envoy = Recipe::Envoy
         .setup()
-        .insert_before(ENVOY_CHECK, &block(1).replace("/etc/envoy/", "./"))
+        .insert_before(
+            ENVOY_CHECK,
+            &block(Recipe::Envoy).replace("/etc/envoy/", "./"),
+        )
         .with_file("jwks.json", &fixture["jwks"].to_string());
     let haproxy = Recipe::Haproxy
         .setup()
         .insert_before(
             "http-request lua.tollgate",
-            &block(2).replace("/etc/haproxy/", "./"),
+            &block(Recipe::Haproxy).replace("/etc/haproxy/", "./"),
         )
         .with_file("issuer.pem", fixture["pem"].as_str().unwrap());
     let service = Service::start();

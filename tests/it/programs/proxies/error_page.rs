@@ -1,6 +1,6 @@
 //! Gives each recipe a page of its own for 401 and 404, in the proxy's usual way.
 
-use super::recipe::{ENVOY_CHECK, ENVOY_ROUTES, Recipe, Setup, code_block};
+use super::recipe::{ENVOY_CHECK, ENVOY_ROUTES, Recipe, Setup};
 
 /// Every such page contains this text. The service echoes it as the path.
 pub(super) const PAGE: &str = "page.html";
@@ -59,7 +59,7 @@ pub(super) fn with_error_page(recipe: Recipe, setup: Setup) -> Setup {
             .replace("tollgate@file]", "tollgate@file, page@file]"),
         Recipe::Haproxy => setup.insert_before("server service", HAPROXY),
         Recipe::Envoy => {
-            let block = |index| code_block("Merging the recipe for Envoy", index);
+            let block = |index| recipe.snippet("Error pages", index);
             let mark = block(0);
             let (list, entry) = mark.split_once('\n').unwrap();
             let has_list = setup.files.iter().any(|(_, text)| text.contains(list));

@@ -2,7 +2,7 @@
 
 use super::{
     options,
-    recipe::{Recipe, code_block},
+    recipe::{Recipe, guide_block},
     service::Service,
     start,
 };
@@ -13,7 +13,7 @@ const POLICIES: &str = include_str!("headers.toml");
 #[test]
 #[ignore = "needs the proxies"]
 fn a_policy_reads_any_header() {
-    let policies = code_block("Behind a CDN or balancer", 5) + POLICIES;
+    let policies = guide_block("Behind a load balancer or CDN", 1) + POLICIES;
     let cluster = Dev::start(&options(&policies));
     let service = Service::start();
     for (recipe, host) in Recipe::releases().zip(2..) {

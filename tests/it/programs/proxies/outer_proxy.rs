@@ -1,14 +1,15 @@
-//! Follows the manual's steps for a site behind a CDN or balancer. The test's client plays that outer proxy.
+//! Follows the manual's steps for a site behind a load balancer or CDN. The test's client plays the balancer.
 
 use super::{
     LOGIN, options, policies,
-    recipe::{Recipe, Setup, code_block},
+    recipe::{Recipe, Setup, guide_block},
     service::Service,
     start,
 };
 use crate::{harness::Dev, protocols::listeners::restart_with};
 
-/// The last byte of the outer proxy's address.
+const SECTION: &str = "Behind a load balancer or CDN";
+/// The last byte of the balancer's address.
 const OUTER: u8 = 5;
 
 #[test]
@@ -17,7 +18,8 @@ fn each_visitor_has_one_counter() {
     let cluster = trusting_cluster();
     let service = Service::start();
     let remote = Recipe::releases().map(|recipe| (behind_proxy(recipe), OUTER));
-    let local_envoy = behind_proxy(Recipe::Envoy).insert_before("use_remote_address", &block(4));
+    let local_envoy =
+        behind_proxy(Recipe::Envoy).insert_before("use_remote_address", &snippet(Recipe::Envoy, 1));
     // A site may have this setting for the sake of its service.
     let trusting_caddy = Recipe::Caddy
         .setup()
@@ -72,14 +74,18 @@ fn envoy_keeps_the_visitors_scheme() {
     assert_eq!(response.header("seen-scheme"), Some("https"));
 }
 
-fn block(index: usize) -> String {
-    code_block("Behind a CDN or balancer", index)
-        .replace("198.51.100.0/24", &format!("127.0.0.{OUTER}"))
+fn snippet(recipe: Recipe, index: usize) -> String {
+    with_own_balancer(&recipe.snippet(SECTION, index))
+}
+
+fn with_own_balancer(block: &str) -> String {
+    block.replace("198.51.100.0/24", &format!("127.0.0.{OUTER}"))
 }
 
 fn trusting_cluster() -> Dev {
-    let mut cluster = Dev::start(&options(&format!("{}{}", policies(), block(6))));
-    let config = block(0);
+    let probes = guide_block(SECTION, 2);
+    let mut cluster = Dev::start(&options(&format!("{}{probes}", policies())));
+    let config = with_own_balancer(&guide_block(SECTION, 0));
     let trusted = config.lines().find(|line| line.starts_with("trusted_"));
     restart_with(&mut cluster, &format!("http.{}", trusted.unwrap()));
     cluster
@@ -93,9 +99,9 @@ fn behind_proxy(recipe: Recipe) -> Setup {
                 "    http:\n      maxHeaderBytes: 16384\n      middlewares: [tollgate@file]\n",
                 "",
             )
-            .insert_before(":8000", &block(2))
+            .insert_before(":8000", &snippet(recipe, 0))
             .replace("trustForwardHeader: false", "trustForwardHeader: true"),
-        Recipe::Envoy => setup.insert_before("use_remote_address", &block(3)),
+        Recipe::Envoy => setup.insert_before("use_remote_address", &snippet(recipe, 0)),
         Recipe::Nginx
         | Recipe::Nginx429
         | Recipe::Caddy

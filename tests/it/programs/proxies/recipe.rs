@@ -1,4 +1,4 @@
-//! Turns the files of `deploy/proxies` and the manual's code blocks into configuration files and a command.
+//! Turns the files of `deploy/proxies` and their READMEs' code blocks into configuration files and a command.
 //!
 //! Each recipe gains the proxy's own access rules: `/private` needs a password, and `/forbidden` is
 //! denied. Admin endpoints, ACME, version checks and telemetry are off.
@@ -68,6 +68,18 @@ impl Recipe {
         }
     }
 
+    /// The code block with this index in a section of the recipe's README.
+    pub(super) fn snippet(self, heading: &str, index: usize) -> String {
+        let folder = match self {
+            Self::Nginx | Self::Nginx429 => "nginx",
+            Self::Caddy | Self::OldestCaddy => "caddy",
+            Self::Traefik => "traefik",
+            Self::Haproxy => "haproxy",
+            Self::Envoy => "envoy",
+        };
+        code_block(&shipped(&format!("{folder}/README.md")), heading, index)
+    }
+
     pub(super) fn is_nginx(self) -> bool {
         matches!(self, Self::Nginx | Self::Nginx429)
     }
@@ -131,12 +143,14 @@ pub(super) fn shipped(file: &str) -> String {
     .unwrap()
 }
 
-/// The code block with this index in a section of the pages.
-pub(super) fn code_block(heading: &str, index: usize) -> String {
-    let read = |name| fs::read_to_string(format!("{}/docs/{name}.md", env!("CARGO_MANIFEST_DIR")));
-    let page = ["guide/proxies", "reference/proxy-recipes"]
-        .map(|name| read(name).unwrap())
-        .concat();
+/// The code block with this index in a section of the guide to proxies.
+pub(super) fn guide_block(heading: &str, index: usize) -> String {
+    let guide = include_str!("../../../../docs/guide/proxies.md");
+    code_block(guide, heading, index)
+}
+
+/// The code block with this index in a section of a Markdown page.
+pub(super) fn code_block(page: &str, heading: &str, index: usize) -> String {
     let section = page
         .split("\n## ")
         .find(|section| section.lines().next() == Some(heading));

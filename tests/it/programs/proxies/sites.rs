@@ -9,7 +9,7 @@ use super::{
     address_of, policies,
     process::{Proxy, Timeouts},
     recipe::{
-        CREDENTIALS, ENVOY_CHECK, ENVOY_ROUTES, ENVOY_SITE_ROUTE, Recipe, Setup, code_block,
+        CREDENTIALS, ENVOY_CHECK, ENVOY_ROUTES, ENVOY_SITE_ROUTE, Recipe, Setup, guide_block,
         shipped,
     },
     service::Service,
@@ -26,7 +26,7 @@ const CADDY_ORIGINAL_URI: &str = "header_up X-Forwarded-Uri {http.request.orig_u
 
 #[test]
 fn the_shipped_policy_is_that_of_the_manual() {
-    assert_eq!(shipped("policies.toml"), code_block("Common setup", 0));
+    assert_eq!(shipped("policies.toml"), guide_block("Common setup", 0));
 }
 
 #[test]

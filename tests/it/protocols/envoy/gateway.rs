@@ -1,4 +1,4 @@
-//! Runs Envoy with the recipes of `docs/guide/migrate.md`, on loopback ports.
+//! Runs Envoy with the recipes of `deploy/proxies/envoy-ratelimit`, on loopback ports.
 
 use std::{
     fs,
