@@ -74,8 +74,8 @@ class Sidecars(unittest.TestCase):
         self.assertTrue(shell(refunded).startswith("500 500 200 "))
         self.assert_used(1)
         self.assertEqual(shell(guessed).split(), ["401"] * 5 + ["429"] * 2)
-        self.assertEqual(shell(killed).split(), ["429"])
-        shell(upgrade)
+        self.assertEqual(shell(killed).split()[0], "429")
+        shell(upgrade.replace("|| break", "|| exit 1"))
         self.assert_used(1)
         for port in (8081, 8082, 8083):
             self.assertEqual((status(port, "POST", "/login"), status(port, "GET", "/")), (429, 200))

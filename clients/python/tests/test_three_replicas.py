@@ -49,8 +49,13 @@ def build_services(folder, environment):
     (folder / "app.py").write_text(FASTAPI % block("add_middleware"))
     (folder / "app.mjs").write_text(EXPRESS % block("app.use"))
     (folder / "main.go").write_text(GO % block("tollgate.Middleware"))
+    assert ("sh", block("npm install").replace(str(ROOT), "/path/to/tollgate")) in code_blocks("clients/node/README.md")
     (folder / "package.json").write_text("{}")
-    shell(f"{block('npm install')}go mod init app\n{block('go mod edit')}go build -race -buildvcs=false", folder, environment)
+    shell(
+        f"{block('npm install')}go mod init app\n{block('go mod edit')}go build -race -buildvcs=false",
+        folder,
+        environment,
+    )
     return [[sys.executable, "-m", "uvicorn", "app:app", "--port"], ["node", "app.mjs"], [folder / "app"]]
 
 
@@ -87,14 +92,16 @@ def test_three_replicas_share_the_limits_and_outlive_a_node(tmp_path):
         for index, (service, port) in enumerate(zip(services, ports, strict=True)):
             shell(f"{wait.strip()} --to 127.0.0.1:{http[index]}", tmp_path / f"host{index}", environment)
             script = f'cd files\n{variables(index)}cd ..\nexec "$@"'
-            stack.enter_context(process(["bash", "-ec", script, "-", *service, str(port)], cwd=tmp_path, env=environment))
+            stack.enter_context(
+                process(["bash", "-ec", script, "-", *service, str(port)], cwd=tmp_path, env=environment)
+            )
         wait_until(lambda: all(map(is_listening, ports)))
 
         assert [status(index) for index in range(11)] == [200] * 10 + [429]
         assert [status(index, "/healthz") for index in range(3)] == [200] * 3
         assert [status(index, key="acme") for index in range(102)] == [200] * 100 + [429] * 2
-        show = block("keys show").splitlines()[-1]
-        assert re.search(r"\b100\b", shell(f"{variables(0)}{show} --to 127.0.0.1:{http[0]}", files, environment))
+        show = block("keys show").strip()
+        assert re.search(r"\b100\b", shell(f"{show} --to 127.0.0.1:{http[0]}", tmp_path / "host0", environment))
 
         nodes[0].terminate()
         nodes[0].wait()

@@ -1,6 +1,6 @@
 """Limits the calls of LiteLLM's proxy: `litellm_settings: {callbacks: tollgate_ratelimit.litellm.hook}`.
 
-Each model that a call tries has its own reservation, so a fallback is charged to the model that served it. The package's
+Each model that a call tries has its own reservation, so a fallback is charged to the model that served it. The
 README says what a call is charged. These are the rare cases:
 
 - A WebSocket on `/v1/responses` is checked and charged for each turn, and a refused turn gets an `error` event. Beyond
