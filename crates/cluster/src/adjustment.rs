@@ -20,6 +20,10 @@
 //! - The 60 s pass, and nothing is left to undo. The rollback expires.
 //!
 //! Until it expires, the sender retries an adjustment that the owner has not acknowledged.
+//!
+//! The next owner numbers its slices differently, so for a `RefundOf` it subtracts from a window's oldest counts, which
+//! leaves the others in the window slightly longer. A bucket refunds what a charge of that age still contributes. If
+//! clocks differ by more than the margin on that age, it may refund too much, by what drains in the excess time.
 
 use tollgate_limit::{Algorithm, Change, Charge, CounterRequest, Nanos, SlotId};
 use tollgate_wire::identity::BootId;

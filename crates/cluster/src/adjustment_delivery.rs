@@ -10,7 +10,8 @@
 //!
 //! An adjustment in flight to a failed owner is rerouted too: even if that owner applied it, the
 //! crash has lost the effect. If the owner is in fact alive and only its responses are lost, the
-//! adjustment is applied twice. To make that rare, callers send only to responsive owners.
+//! adjustment is applied twice. To make that rare, callers send only to responsive owners. Dropping such
+//! adjustments instead would prevent repeats, but lose refunds at every crash.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,9 @@
 //! Token files, as nodes and commands read them.
+//!
+//! In a JSON object, a secret is a text member whose name ends in `token`, `api_key`, `secret` or `password`. Of
+//! several different ones, the first by name is used, but only if it is clearly the token, as `api_token` is beside
+//! `db_password`. Any other object is rejected, such as one with `admin_token` and `read_token`, or with
+//! `refresh_token` and `token`.
 
 use std::path::{Path, PathBuf};
 

@@ -63,7 +63,8 @@ pub(crate) enum Record {
     Checks,
     /// Refunds and settlements, whose attributes are unknown.
     Corrections {
-        /// The quarter of an hour in which their checks were made, if the record states it.
+        /// The quarter of an hour in which their checks were made, if the record states it. It does, as `checked`, if
+        /// the limit has no billing period and the checks lie in an earlier interval.
         checked: Option<u64>,
     },
 }

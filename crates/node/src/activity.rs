@@ -152,7 +152,8 @@ impl Activity {
         self.congestion.lock().detect_stall(now, late);
     }
 
-    /// Whether so many members are leaving that their handoffs take priority over new replicas.
+    /// Whether so many members are leaving that their handoffs take priority over new replicas. A crash in those
+    /// seconds can lose slots, whose keys are then degraded.
     pub(crate) fn is_mass_leave(&self) -> bool {
         *self.leaving_members.borrow() as u64 > SEVERE_ABOVE
     }

@@ -9,6 +9,9 @@
 //!
 //! - A refund waits for all earlier operations.
 //! - Every operation waits for an earlier one that it could overtake: see [`Started`].
+//!
+//! During a failure, a refund is first taken from what this node's fallback has counted. The rest is queued until the
+//! key has a reachable owner or its window ends, and the response may show the state before it.
 
 use std::{
     collections::{BTreeMap, VecDeque},

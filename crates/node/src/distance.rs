@@ -2,6 +2,10 @@
 //!
 //! One round trip serves for all keys, because a check can pass through any standby or relay. The timeout for an owner
 //! still follows that owner's own link, so a distant member does not delay the failover from a nearby one.
+//!
+//! The deadline leaves time to wait for one handoff. Nodes that join at the same instant can pass a slot on twice,
+//! which takes eight round trips and can degrade a few responses. So can overlapping changes among more than about 16
+//! members, because nodes apply changes in batches.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},

@@ -1,6 +1,6 @@
 //! Decides a check on this node's fallback counters when neither the key's owner nor its standby can.
 //!
-//! Fixed that node A cannot reach a key's owner B, nor the key's standby. A must still answer its client, so A counts the
+//! Say that node A cannot reach a key's owner B, nor the key's standby. A must still answer its client, so A counts the
 //! key by itself. When B is reachable again, A takes those counts out and reports them to B.
 //!
 //! A limit also falls back when all nodes are stopping, so that no key has an owner. And it can be set to fall back on
@@ -21,6 +21,10 @@
 //!
 //! The counters have a store of their own, so that they are never mistaken for an owner's counts. That store has a
 //! fixed budget, above which the least used counters are evicted.
+//!
+//! That matters because this node may become the owner a second later. The admissions, without the starting value, form
+//! a series of their own, which is resent until the owner acknowledges it. Once the owner responds again, the counter
+//! is discarded, and the next one starts from the newer response.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

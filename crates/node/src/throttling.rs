@@ -4,6 +4,10 @@
 //! cannot tell that from a crash, so the node announces it when it resumes. For the next [`HOLD`], it and its peers
 //! use longer timeouts. They do so for all owners, because a check can also pass through a standby or a relay, and the
 //! load that throttles one member is likely to reach the next.
+//!
+//! A node never extends a deadline that the operator has set. If that is above 50 ms, it waits five eighths of it for a
+//! throttled owner, up to 250 ms. Checks still fail over during the first stop after a quiet minute, and during a stop
+//! of over 250 ms, as with a longer period.
 
 use std::{
     fmt,

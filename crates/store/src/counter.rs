@@ -4,7 +4,7 @@
 //! passes in the time and the counter's state, a slice of `u64` *words*. A charge returns its *position*, such as its
 //! time slice, by which a refund finds it. [`merge`] does the same dispatch for replication.
 //!
-//! Invariants: a refusal or a *peek* (a check that only reads) writes nothing, which is P4 in `docs/reference/guarantees.md`. A
+//! Invariants: a refusal or a *peek* (a check that only reads) writes nothing, which is P4 in `crates/sim/src/lib.rs`. A
 //! refund never exceeds the charges that still count, so it cannot cause admissions beyond the algorithm's guarantee.
 
 pub(crate) mod merge;

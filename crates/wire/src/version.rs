@@ -2,7 +2,7 @@
 //!
 //! The dialler offers every version that it supports and the server picks the newest common one. A
 //! frame's version byte is the version that introduced its layout, at most the agreed one.
-//! `docs/internals/extending.md` explains how to add a version.
+//! `CONTRIBUTING.md` explains how to add a version.
 
 /// The protocol between clients and nodes. Version 2 adds receipts, permits and adjustments. Version 3 adds
 /// withdrawal, pauses and a reservation's TTL. Version 4 adds the check of an HTTP request, and version 5 the report

@@ -188,7 +188,7 @@ impl Judge {
 }
 
 impl Counter {
-    /// The unmarked excess that docs/reference/guarantees.md allows, and that timing can explain.
+    /// The unmarked excess that docs/guide/guarantees.md allows, and that timing can explain.
     fn bound(&self, exact: u64, run: Run) -> u64 {
         let terms = [
             self.lost_in_crashes(),

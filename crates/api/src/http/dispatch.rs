@@ -1,6 +1,8 @@
 //! Dispatches each request to its handler and counts the response.
 //!
-//! The routes that decide checks bypass the router for speed, with or without a token.
+//! The routes that decide checks bypass the router for speed, with or without a token. The decision is only a few
+//! percent of a request's cost, whereas axum's routing, extraction and response building cost about as much as hyper
+//! itself. Both entry points share the parsing, the responses and the errors.
 
 use std::{
     error::Error,

@@ -3,7 +3,7 @@
 //! A *group* is the limits that one node decides atomically. If an enforced limit refuses, the group charges nothing.
 //! If a shadow limit refuses, only it goes uncharged.
 //!
-//! INV-REFUSAL-KEEPS-NOTHING (P4 in `docs/reference/guarantees.md`): if an enforced limit refuses, exactly the charges that the
+//! INV-REFUSAL-KEEPS-NOTHING (P4 in `crates/sim/src/lib.rs`): if an enforced limit refuses, exactly the charges that the
 //! check's other groups made are listed for rollback.
 
 use smallvec::SmallVec;

@@ -3,7 +3,7 @@
 //! An account holds the owner's last reading of a key, and the units that this node has admitted and that the reading
 //! may not include. Units move through three states: held by a running check, owed, and sent.
 //!
-//! INV-CREDIT-BOUNDED (P12 in `docs/reference/guarantees.md`): a node admits on credit only if the usage in its reading has
+//! INV-CREDIT-BOUNDED (P12 in `crates/sim/src/lib.rs`): a node admits on credit only if the usage in its reading has
 //! fallen to the capacity, and if its units outside that reading stay within its credit. The newest reading that any
 //! node relies on includes all older ones. Every admission is therefore within the capacity or within one credit.
 //! `docs/internals/decisions/0019-admit-on-bounded-credit.md` extends this to new keys and to membership changes.

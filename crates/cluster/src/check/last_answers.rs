@@ -8,6 +8,9 @@
 //! added to one, so it cannot invent units. Only a refund through another node, or a reset that this node has missed,
 //! makes it too high, until the owner's next response. So does a burst that is just leaving a sliding window, for at
 //! most one slice.
+//!
+//! Each node knows only its own last response for a key, so one that has had none, or has restarted, goes by the
+//! counter alone. An entry applies only while the key's responses are degraded.
 
 use tollgate_limit::{
     Algorithm, Cost, CounterRequest, KeyHash, LeakyBucket, Nanos, Outcome, Reason, Rule,

@@ -7,6 +7,10 @@
 //!
 //! This node never learns that a charge became final, so a key stays flagged for [`PROVISIONAL_CHARGE_TTL`] after its
 //! last provisional charge. Keys share hash buckets; a false positive only makes a cached refusal expire sooner.
+//!
+//! A false refusal is still possible during that round trip, and its retry time includes the provisional charge.
+//! Waiting for the other owners would prevent it, but delay every refusal. For a key that always has provisional
+//! charges, each node refreshes its cached refusal fifty times a second instead of once.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 

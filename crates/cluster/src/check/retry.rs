@@ -14,6 +14,13 @@
 //! - It reuses the request number, which the owner deduplicates.
 //! - The peer responded that it counted nothing.
 //! - It goes to the standby with the original number, and a late charge by the owner is rolled back.
+//!
+//! Without step 2, a check would fail over during a rebalance although both of its owners are alive. Limits without a
+//! common standby are split too, or they would go straight to the fallback. A split check is not atomic. After a
+//! timeout, an owner may count both the combined and the split request, until its late response triggers a rollback.
+//!
+//! A relay that times out responds with `NoAnswer`, which the check treats as a timeout. It does not count against the
+//! relay's circuit breaker, which would send that node's other keys to their standbys.
 
 use tollgate_limit::Nanos;
 

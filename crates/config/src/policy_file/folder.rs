@@ -1,5 +1,10 @@
 //! A folder of policy files, each of which is accepted or rejected by itself.
 //!
+//! A rejected file cannot be parsed, so the node guesses which policies it was meant to hold. When a policy disappears
+//! from one file while another is rejected, it may have moved there. Its last good version keeps running if the
+//! rejected file mentions its name, or is new and unreadable. A limit belongs to `default` without naming it, so any
+//! rejected file keeps a removed `default` running.
+//!
 //! Invariant: a policy belongs to one file. A file cannot take a policy from another file that still defines it.
 
 use std::{

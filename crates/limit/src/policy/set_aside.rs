@@ -3,6 +3,9 @@
 //! Take a limit of 600 with `set_aside = { by = "priority", values = ["critical"], share = 0.2 }`. Checks with
 //! `priority = critical` may use all 600, and other checks only 480. The share is computed anew whenever a check or an
 //! operator's override replaces the limit's number.
+//!
+//! Other checks are refused with the one reason `set_aside` whenever only the reserved share remains. Only a cost above
+//! the whole capacity gives `cost_exceeds_limit`.
 
 use super::{
     condition::Condition,

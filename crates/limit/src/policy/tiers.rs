@@ -11,6 +11,8 @@
 //!   reading can select a tier. If that tier is unlimited, the check gets the default tier instead.
 //! - Another spelling, such as `/Export/`, selects a tier only if that is smaller than the check's own.
 //!
+//! An unlisted value gets the default tier instead of a refusal, so that a new plan works before the policy names it.
+//!
 //! The tier does not select the counter. A user who moves from `pro` to `free` keeps the same counter and its usage.
 
 use std::collections::{BTreeMap, HashMap, HashSet};

@@ -9,6 +9,9 @@
 //! | settle | all but permits | charges or rolls back the difference to the actual cost |
 //! | report a success | limits that count failed requests | rolls back the charge |
 //! | report a failure | limits that count failed requests | counts a failure towards a ban |
+//!
+//! A settlement gives each limit its own cost, because limits count different units. An increase is charged now, and a
+//! decrease is refunded from the original charge. A refund also covers a limit that counts failures, but lifts no ban.
 
 use std::{cmp::Ordering, sync::Arc};
 

@@ -7,6 +7,9 @@
 //!
 //! A charger that is absent may only be behind a split, and is then the reason that the counter
 //! seems lost. Such an action is accepted and waits, because middleware would soon give up on it.
+//!
+//! A counter is missing while the cluster waits for stopped nodes, or while its slot has lost both copies, for five
+//! minutes at most. If all nodes run and one is still restoring its counters, the action is `pending` instead.
 
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::Phase;

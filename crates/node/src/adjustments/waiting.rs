@@ -4,6 +4,15 @@
 //! the refund. It would find nothing to subtract, and the 10 would return with the member. So the
 //! owner rejects a refund that finds too few units, and the sender keeps it in its backlog. The
 //! wait is bounded, because the member may never return.
+//!
+//! | After | The refund waits for up to |
+//! | --- | --- |
+//! | any member goes down or returns | five minutes while a member is absent; otherwise the charge's age, from 30 s to five minutes. Without a receipt, 30 s |
+//! | the counter's owner stalls | 3 s |
+//!
+//! It waits only while the backlog is under three quarters full. It applies as soon as the counter has enough units, or
+//! when that time ends, so it can subtract from later charges. A refund without a receipt may never have been charged,
+//! so its wait raises the warning `lost_adjustments`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

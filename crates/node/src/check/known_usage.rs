@@ -155,6 +155,9 @@ impl KnownUsage {
 }
 
 /// Leaves an admitted estimate out of the usage, because the client settles it through any node.
+///
+/// Say that the owner reports 900 units, of which this check has reserved 800. The remembered usage is 100. If it were
+/// 900, a fallback would go on refusing after another node had settled the call at a small cost.
 pub(super) fn without_estimate(params: &CheckParams, cost: Cost, mut verdict: Verdict) -> Verdict {
     if verdict.is_allowed() && params.mode == Mode::Consume && params.call == Call::Reserve {
         verdict.used = verdict.used.saturating_sub(cost.units());

@@ -4,6 +4,9 @@
 //! identity. So it keeps probing and spreading suspicions, which peers can refute, but keeps its Down verdicts to
 //! itself. If it hears a known member afterwards, it concludes that those verdicts were wrong and rejoins.
 //!
+//! If all of a node's peers crash at once, it therefore reports nothing until it hears from another node. Two nodes
+//! that hear only each other still declare the rest down, as in any partition.
+//!
 //! Invariant: an isolated node never broadcasts Down. The caller ensures that, by filtering its outgoing packets.
 
 use std::collections::VecDeque;

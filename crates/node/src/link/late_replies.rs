@@ -13,6 +13,15 @@
 //! `repeated`, which means that an earlier reply has reported the same charge.
 //!
 //! A node that only relays a check for another node rolls nothing back. It subscribes to the reply and passes it on.
+//!
+//! A check still counts twice in these cases:
+//!
+//! - The first reply is lost with its connection, or the node that relays it has left.
+//! - The owner is declared down while the check waits for it, and two other nodes decide it. This takes a
+//!   `forward_timeout_ms` near the second or two that detection needs.
+//!
+//! An owner that stalls between deciding and replying raises the warning `lost_adjustments`. So does the minority of a
+//! split that began under load, once it heals.
 
 use std::{
     collections::{HashMap, VecDeque},

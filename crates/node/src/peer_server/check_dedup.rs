@@ -11,6 +11,9 @@
 //! outlives its connections, and it numbers its requests. The verdicts of a caller's checks are dropped once it can no
 //! longer retry them. The numbers of its adjustments, such as refunds, are kept, because a link may resend one minutes
 //! later.
+//!
+//! The caller is a link, not just a process. A peer that is declared down and returns without a restart gets a new
+//! link, whose numbers start again. With one history for the process, its new checks would get old verdicts.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

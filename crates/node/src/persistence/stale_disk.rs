@@ -26,6 +26,10 @@
 //!
 //! - A peer has vanished from the member list: [`DepartureTracker`].
 //! - The node itself has restarted, and has finished restoring counters: [`announce_after_recovery`].
+//!
+//! The cluster remembers its last 512 departures. A minority records them only 10 s after it has regained a majority or
+//! become the new cluster. A disk that was not waited for can return with a charge that has since been refunded, which
+//! then counts again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

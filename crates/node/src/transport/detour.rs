@@ -6,6 +6,14 @@
 //!
 //! Each relayed packet says whether its sender hears the recipient directly. Once both sides do, nothing extends the
 //! detour, and it expires.
+//!
+//! Neither A nor B is declared down, because the others reach both. As a key's owner and standby, they would each
+//! decide by themselves. Relaying only their checks is not enough, because replication, refunds and handoffs use the
+//! same link.
+//!
+//! C cannot read the packets. Checks do not wait for a detour, so it does not delay the failover after a real crash,
+//! and both nodes may decide until it starts. It doubles the round trip, and the timeouts follow. A detour passes
+//! through one member only, and a node has at most eight, to limit the extra load on an overloaded cluster.
 
 use std::{
     collections::{BTreeMap, VecDeque},

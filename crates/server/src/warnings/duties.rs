@@ -1,6 +1,13 @@
 //! Warns of limits whose callers do not do their part: see [`Duty`].
 //!
 //! Each member reports what its own callers have missed and fulfilled. One fulfilment on any member ends a warning.
+//!
+//! - A receipt does not name its policy, so a report or settlement counts for every limit with the same name and
+//!   window.
+//! - Reports do not cover a proxy's checks, which have no receipt. Only a refund by attributes ends that warning.
+//! - Reservations do not count for `cost_missing`. For `header.content-length`, neither do `GET`, `HEAD` and `OPTIONS`.
+//! - A leaving member tells the others which duties it has seen fulfilled, and they remember that for another week. A
+//!   crash or a restart of the whole cluster loses that knowledge.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

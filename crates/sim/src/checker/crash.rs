@@ -121,7 +121,7 @@ fn replicated_until(key: &KeyHistory<'_>, crashed: (&NodeId, BootId), at: Nanos)
 }
 
 /// The cost of checks that failed over shortly before their owner crashed. The owner may have charged them and lost the
-/// charge; its rollback then removes another charge at the next owner (docs/internals/decisions/0010).
+/// charge; its rollback then removes another charge at the next owner.
 fn failed_over(key: &KeyHistory<'_>, replicated: Nanos, at: Nanos) -> u64 {
     let since = replicated.saturating_sub(key.history.terms.deadline);
     let is_late = |it: &&&Answer| {

@@ -213,7 +213,7 @@ impl<'a> KeyHistory<'a> {
     }
 
     /// Whether the node that refunds a charge may not have it, because a crash lost it or a concurrent owner made it.
-    /// The refund then removes another charge of the same size (docs/internals/decisions/0010).
+    /// The refund then removes another charge of the same size.
     fn may_be_unknown(&self, charge: &Answer, refunded_at: Option<Nanos>) -> bool {
         let lost = self.history.faults.iter().any(|fault| match fault {
             Fault::Crash { boot, at, .. } => {

@@ -89,7 +89,7 @@ fn refunded(key: &KeyHistory<'_>) -> (u64, u64) {
 }
 
 /// The units that may remain in a bucket after a refund on another node: one for rounding, plus what a standby charged
-/// and refunded before it had reported the charge (docs/internals/decisions/0008).
+/// and refunded before it had reported the charge (see decision record 8).
 fn bucket_residue(key: &KeyHistory<'_>) -> u64 {
     let is_bucket = matches!(
         key.rule.algorithm,

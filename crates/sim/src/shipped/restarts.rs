@@ -1,7 +1,7 @@
 //! The `full-restart` profile: nodes with disks are all stopped or killed under load, three times.
 //!
 //! No limit is reached and nothing expires, so each count has a floor and a ceiling. An admission
-//! leaves the floor only where `docs/reference/failures.md` allows its loss. The same holds for the refunds, settlements and
+//! leaves the floor only where `docs/guide/guarantees.md` allows its loss. The same holds for the refunds, settlements and
 //! releases that are sent throughout, which [`Reservations`] checks. The run ends with such adjustments
 //! while their owner is stalled.
 

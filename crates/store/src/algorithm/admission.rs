@@ -4,7 +4,7 @@
 //! zero cost is always admitted. So is any cost under a rule with an *overdraft*, which counts beyond its limit;
 //! [`Rule::enforce_overdraft`] refuses such a check later.
 //!
-//! Invariants: `0 <= remaining <= capacity`; a request that fits is admitted (P9 in `docs/reference/guarantees.md`);
+//! Invariants: `0 <= remaining <= capacity`; a request that fits is admitted (P9 in `crates/sim/src/lib.rs`);
 //! `retry_after` is the wait for a request of the same cost.
 
 use tollgate_limit::{Algorithm, Cost, Nanos, Outcome, Reason, Rule, Verdict};

@@ -206,7 +206,7 @@ fn overwrite(words: &mut [u64], entries: impl Iterator<Item = Entry>) {
 
 /// Appends an entry. The store lets a full ring grow beforehand, unless that would evict a key at its limit. In that
 /// case the two oldest entries become one that expires with the younger. This can only over-count, so a lack of memory
-/// cannot reset a limit (P7 in `docs/reference/guarantees.md`).
+/// cannot reset a limit (P7 in `crates/sim/src/lib.rs`).
 fn append(ring: &mut RingMut<'_>, entry: Entry) {
     if ring.view().is_full() {
         merge_two_oldest(ring);

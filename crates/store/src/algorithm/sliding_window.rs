@@ -7,7 +7,7 @@
 //!
 //! Invariants:
 //! - With two slices or more, the usage is never below that of an exact log. This is P1.
-//! - A refusal or a peek (a check that only reads) writes nothing. This is P4 in `docs/reference/guarantees.md`.
+//! - A refusal or a peek (a check that only reads) writes nothing. This is P4 in `crates/sim/src/lib.rs`.
 //! - The state records usage, not the remaining capacity, so it stays valid if the limit changes.
 //! - Usage only falls between charges, so the first instant at which a cost fits has a closed form in each slice.
 //! - A negative count (another node's refund, replicated before its charge) weighs zero and awaits that charge.

@@ -2,6 +2,9 @@
 //!
 //! A *cell* is the store's unit of storage: a slice of `u64` words, with a header and a body.
 //!
+//! The body's length depends on the algorithm, and a key's charges, reported failures and ban are separate counters.
+//! All six algorithms thus share one store, without the largest kind of state setting the size of every entry.
+//!
 //! Say this store has charged 4 units, store B has sent a series of 5, and the series of store C was deleted by a
 //! reset. The counter then has three cells here, one in each [`Role`]:
 //!

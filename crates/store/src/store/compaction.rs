@@ -11,6 +11,18 @@
 //! earlier holder may have crashed or be cut off. So the holder does them only in exclusive slots, where the
 //! handoff or the [`ClusterState`] shows that no other holder is left.
 //!
+//! A second series about doubles a key's size until it is compacted:
+//!
+//! | Cause | Compacted |
+//! | --- | --- |
+//! | A node crashes or is cut off, and its id or address returns | Within a minute of that |
+//! | A node crashes and is replaced under another id and address | After an hour |
+//! | A node is in a minority, which affects all its keys | Within a minute of regaining the majority. If that takes over four minutes and no lost id or address returns, after a day |
+//! | A standby or a fallback counted the key | Within a minute of the last such charge. If that standby has crashed, a minute later in a settled cluster, and otherwise after an hour |
+//!
+//! In the first two cases, a node of the majority also compacts as soon as it would otherwise evict. Once it evicts
+//! anyway, it exempts protected quotas and bans, and the limits that hold less than an equal share of the rest.
+//!
 //! [`apply_state`] decides which slots those are, and [`maintain_shard`] does the work.
 
 use std::sync::atomic::Ordering;

@@ -11,6 +11,18 @@
 //!
 //! INV-SHARE-ONLY-REFUSES: the rule only sets capacity aside, so the bucket's bound holds whatever the tables contain.
 //! They are therefore neither replicated nor saved.
+//!
+//! *Recent use* is the sum of a tenant's charges, each of which fades to 37% in a quarter of the window, or 15 s if
+//! that is longer. A rollback or settlement corrects it with one message that is never resent, because an error fades
+//! too. A new owner or a standby learns it again, and a fallback ignores tenants. The headroom and that time both grow
+//! with the largest cost, so tenants get less of the burst when checks are large.
+//!
+//! | Rejected alternative | Reason |
+//! | --- | --- |
+//! | An equal split once usage passes some level | It gives spare capacity to the tenant that retries fastest. |
+//! | A fixed headroom and a fixed decay time | Quiet tenants starve if checks are large. |
+//! | A virtual fair queue | It is more exact with unequal costs, but starves small weights. |
+//! | Sharing a sliding window | A window frees capacity in lumps, which quiet tenants miss. |
 
 mod tables;
 

@@ -2,6 +2,8 @@
 //!
 //! A pause is a ban that does not escalate, so it is replicated, handed off and saved like one. It is stored under a
 //! second key in the same slot, which keeps it apart from the limit's own ban. The counts stay as they are.
+//!
+//! An expiring block would reach the entry nodes too, but takes up to 2 s to spread, and cannot name one limit.
 
 use tollgate_limit::{Algorithm, KeyHash, MAX_PAUSE, Nanos, Rule, SlidingLog, Verdict, Window};
 

@@ -8,6 +8,11 @@
 //! server may cap its answers: Consul returns three random records, and Route 53 eight. So this module also reports
 //! the [largest cluster](SeedAddresses::complete_up_to) that the answers can be trusted for.
 //!
+//! An answer is trusted in two cases. Either the name has given a longer one before, so this one was not cut off. Or it
+//! has given one with as many addresses as the cluster had voters, so any cap is high enough. Five nodes that always
+//! get three records therefore remove no voter. This fails if a capped name also keeps the records of stopped nodes,
+//! because those can take the place of running ones.
+//!
 //! A member may die before DNS ever lists it. So a new member's address is tracked at once, as *expected* in DNS.
 
 use std::{

@@ -14,8 +14,15 @@
 //! level can therefore be too high by what drains in one slice.
 //!
 //! Invariant: take any slice, and add up its count and all newer counts. That sum is at least the units that were
-//! charged since the slice began and not refunded. So the computed level is never too low. See
-//! `docs/internals/decisions/0014-track-bucket-charges-in-slices-for-refunds.md`.
+//! charged since the slice began and not refunded. So the computed level is never too low.
+//!
+//! The history costs each bucket 80 bytes. Simpler rules fail when reservations settle in any order, as those for a
+//! language model do. Take twenty requests a second that each reserve 4,000, use 500 and last 2 to 18 s, and so use 60%
+//! of the limit. Refunding the level minus all later charges refused a sixth of them, and draining all charges in
+//! proportion a ninth. Always refunding in full would admit a burst twice.
+//!
+//! If the limit or the burst has changed since the charge, the history does not apply. If an owner missed a refund and
+//! the bucket has since emptied, that refund may cancel later charges when the key returns, once and within one window.
 
 use smallvec::SmallVec;
 use tollgate_limit::{Nanos, Window, series::SeriesRef};

@@ -19,6 +19,26 @@
 //! | 30 s | 700 | 700 |
 //! | 60 s | 400 | 20, because the excess is now hidden |
 //! | 70 s | 300 | 10 |
+//!
+//! # What a switch can regain
+//!
+//! If one tier has at least the rate and the capacity of the other, the larger tier alone would admit every check that
+//! any sequence of the two admits. A charge under another tier never lowers the level that the cell's own tier sees,
+//! apart from debt.
+//!
+//! Time on the larger tier does drain the bucket at that tier's rate, also for a caller that then returns. Say that a
+//! caller fills `free`, and is charged one unit as `pro` at once and another 2 s later. Its level is then 2, so back on
+//! `free` it has 18 units, where staying would have given it 2. The reason is that a caller who has upgraded for good
+//! makes the same two charges, and must get the rate of `pro`. Only a level for each tier could tell the two apart.
+//!
+//! # While an excess is hidden
+//!
+//! The smaller tier derives its level from the time of the last charge, which only moves forwards. Therefore:
+//!
+//! - Its refunds and rollbacks lower only the full level, and it owes at most one window of what it settles above an
+//!   estimate.
+//! - A change of owner restarts its wait, and checks with several limits may then wait until the excess has drained.
+//! - A refund of the larger tier's charge can also remove up to one burst of the smaller tier's.
 
 use tollgate_limit::{Nanos, bucket_ceiling};
 

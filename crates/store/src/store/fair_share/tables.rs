@@ -2,6 +2,10 @@
 //!
 //! Use fades exponentially. Instead of fading every entry, a table gives later charges a growing factor (forward
 //! decay). The ratio of two entries then needs no clock.
+//!
+//! A full table holds 1,792 tenants in 51 KiB, and then drops the lighter half. With far more greedy tenants, a bucket
+//! becomes first come, first served. The budget is in addition to the counters' memory, and the cluster warns when it
+//! is exhausted.
 
 #![expect(
     clippy::as_conversions,

@@ -4,6 +4,9 @@
 //! the place of the series, and rejects B's versions up to 5.
 //!
 //! A tombstone stays until every copy of the counts has expired, unless memory is full: see [`store_tombstone`].
+//!
+//! What a standby counted before a reset can return if the standby misses the reset, and either its replica of the key
+//! changes afterwards or the owner restarts.
 
 use smallvec::SmallVec;
 use tollgate_limit::{
