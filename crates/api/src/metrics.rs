@@ -2,6 +2,8 @@
 //!
 //! Names are `tollgate_<subsystem>_<noun>_<unit>`; the encoder adds `_total` to counters. Label
 //! values come only from the configuration, member ids and enums, and never from keys.
+//!
+//! The help texts are the rows of `docs/reference/metrics.md`, so each names its metric's labels.
 
 mod cluster;
 mod scrape;
@@ -33,7 +35,7 @@ const POLICY_RELOADS: [&str; 3] = [
 const POLICY_RELOADS_HELP: [&str; 3] = [
     "Successful policy reloads",
     "Failed policy reloads",
-    "1 if the last policy reload failed and the previous policies are still active",
+    "1 while a policy file is rejected, and the last good one applies",
 ];
 
 /// The names of the certificates' reload metrics.
@@ -46,7 +48,7 @@ const CERTIFICATE_RELOADS: [&str; 3] = [
 const CERTIFICATE_RELOADS_HELP: [&str; 3] = [
     "Successful certificate reloads",
     "Failed certificate reloads",
-    "1 if the last certificate reload failed and the previous certificates are still active",
+    "1 while a certificate, key or CA file is rejected, and the last good one applies",
 ];
 
 /// The numbers that the HTTP server collects for a scrape.
@@ -123,7 +125,8 @@ impl Collector for Scrape {
         let mut requests = Family::counter(
             &mut encoder,
             "tollgate_http_requests",
-            "HTTP responses, by endpoint (call) and status",
+            "HTTP responses, by `call` (the route, such as `check` or `forward_auth`) and \
+             `status` (`other` if rare)",
         )?;
         for (call, status, count) in &self.counts.requests {
             requests.value(&[("call", *call), ("status", status)], *count)?;
@@ -131,7 +134,7 @@ impl Collector for Scrape {
         let mut build = Family::gauge(
             &mut encoder,
             "tollgate_build_info",
-            "Always 1; the label holds the Tollgate version",
+            "Always 1, with the label `version`",
         )?;
         build.value(&[("version", self.metrics.version)], 1)
     }
@@ -142,7 +145,8 @@ impl Scrape {
         let mut checks = Family::counter(
             encoder,
             "tollgate_limit_checks",
-            "Limit decisions, by policy, limit, outcome and source of the decision",
+            "Decisions without peeks, by `policy`, `limit`, `outcome` (`allowed` or `refused`) \
+             and `decided_by`",
         )?;
         for limit in &self.metrics.limits {
             let outcomes = [("allowed", &limit.allowed), ("refused", &limit.refused)];
@@ -157,7 +161,7 @@ impl Scrape {
         let mut refusals = Family::counter(
             encoder,
             "tollgate_limit_refusals",
-            "Refused checks, by policy, limit and reason",
+            "Refusals, including those in shadow mode, by `policy`, `limit` and `reason`",
         )?;
         for limit in &self.metrics.limits {
             for (reason, count) in &limit.reasons {
@@ -168,17 +172,19 @@ impl Scrape {
         let mut skipped = Family::counter(
             encoder,
             "tollgate_limit_skipped",
-            "Checks that skipped a limit because a key attribute was absent",
+            "Checks that skipped a limit because a key attribute was absent, by `policy` and \
+             `limit`",
         )?;
         for limit in &self.metrics.limits {
             skipped.value(&labels_of(limit), limit.skipped)?;
         }
-        let help = "Limit decisions that another node made; the others were local";
+        let help = "Decisions that another node made, by `policy` and `limit`";
         let mut remote = Family::counter(encoder, "tollgate_limit_remote_checks", help)?;
         for limit in &self.metrics.limits {
             remote.value(&labels_of(limit), limit.remote)?;
         }
-        let help = "Checks that a limit would have refused, had it not been in shadow mode";
+        let help = "Checks that a limit in shadow mode would have refused, by `policy` and \
+            `limit`";
         let mut shadow = Family::counter(encoder, "tollgate_limit_shadow_refusals", help)?;
         for limit in &self.metrics.limits {
             shadow.value(&labels_of(limit), limit.shadow_refusals)?;
@@ -187,12 +193,12 @@ impl Scrape {
     }
 
     fn encode_protocols(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let help = "Requests and commands answered, by protocol";
+        let help = "Calls answered, by `protocol`: `http`, `http3`, `grpc` or `redis`";
         let mut calls = Family::counter(encoder, "tollgate_protocol_calls", help)?;
         for count in &self.counts.protocols {
             calls.value(&[("protocol", count.protocol)], count.calls)?;
         }
-        let help = "Calls answered with an error other than a rate limit refusal, by protocol";
+        let help = "Calls that failed, by `protocol`; a refusal is not an error";
         let mut errors = Family::counter(encoder, "tollgate_protocol_errors", help)?;
         for count in &self.counts.protocols {
             errors.value(&[("protocol", count.protocol)], count.errors)?;
@@ -200,10 +206,11 @@ impl Scrape {
         let help = "Requests that clients admitted without a check, as reported to this node";
         Family::counter(encoder, "tollgate_unchecked_requests", help)?
             .value(&[], self.metrics.unchecked_requests)?;
-        let help = "Admissions that were rolled back because the caller withdrew the check";
+        let help = "Admissions that were rolled back because the caller cancelled the check";
         Family::counter(encoder, "tollgate_withdrawn_admissions", help)?
             .value(&[], self.metrics.withdrawn_admissions)?;
-        let help = "Adjustments that this node dropped, and stalls between counting and responding";
+        let help = "Adjustments that this node dropped, and stalls or partitions in which it may \
+            have counted a request twice";
         Family::counter(encoder, "tollgate_lost_adjustments", help)?
             .value(&[], self.metrics.node.lost_adjustments)?;
         let help = "Memory reserved for buffered requests, on all listeners";
@@ -217,7 +224,11 @@ impl Scrape {
     fn encode_store(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let store = &self.metrics.node.store;
         for (name, help, value) in [
-            ("tollgate_store_keys", "Counters in the store", store.keys),
+            (
+                "tollgate_store_keys",
+                "Counters of the keys that this node owns",
+                store.keys,
+            ),
             (
                 "tollgate_store_used_bytes",
                 "Memory used by counters",
@@ -234,7 +245,8 @@ impl Scrape {
         let mut evictions = Family::counter(
             encoder,
             "tollgate_store_evictions",
-            "Counters evicted, by kind: expired, or under memory pressure live and at_limit",
+            "Counters evicted, by `kind`: `expired` (normal), `live` (memory is low) or \
+             `at_limit` (a spent limit was reset; raise `max_memory_mb`)",
         )?;
         evictions.value(&[("kind", "expired")], store.expired)?;
         evictions.value(&[("kind", "live")], store.evicted)?;
@@ -242,24 +254,25 @@ impl Scrape {
     }
 
     fn encode_memory(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let help = "Memory of the counters, by policy and limit";
+        let help = "Memory of counters and replicas, by `policy` and `limit`; removed limits \
+            count as `unknown`";
         let mut bytes = Family::gauge(encoder, "tollgate_limit_memory_bytes", help)?;
         for ((policy, limit), memory) in &self.metrics.limit_memory {
             bytes.value(&[("policy", policy), ("limit", limit)], memory.bytes as u64)?;
         }
-        let help = "Live counters evicted, by policy and limit";
+        let help = "Live counters evicted, by `policy` and `limit`";
         let mut evictions = Family::counter(encoder, "tollgate_limit_evictions", help)?;
         for ((policy, limit), memory) in &self.metrics.limit_memory {
             evictions.value(&[("policy", policy), ("limit", limit)], memory.evicted)?;
         }
         let receipts = self.metrics.node.receipts;
-        let help = "Memory of the used receipts";
+        let help = "Memory of used decision IDs; a burst can exceed the budget harmlessly";
         Family::gauge(encoder, "tollgate_receipts_used_bytes", help)?
             .value(&[], receipts.bytes as u64)?;
-        let help = "Memory budget for used receipts";
+        let help = "Memory budget for used decision IDs";
         Family::gauge(encoder, "tollgate_receipts_limit_bytes", help)?
             .value(&[], receipts.max_bytes as u64)?;
-        let help = "Used receipts forgotten for lack of memory; ids of that age are rejected";
+        let help = "Used decision IDs forgotten for lack of memory; IDs of that age are rejected";
         Family::counter(encoder, "tollgate_receipts_forgotten", help)?
             .value(&[], receipts.forgotten)
     }
@@ -268,7 +281,7 @@ impl Scrape {
         let mut members = Family::gauge(
             encoder,
             "tollgate_cluster_members",
-            "Cluster members known to this node, by phase",
+            "Members in this node's view, by `phase`; nodes disagree in a partition",
         )?;
         for (name, phase) in [
             ("joining", Phase::Joining),
@@ -281,7 +294,7 @@ impl Scrape {
         }
         let switches = self.metrics.status.switches;
         let name = "tollgate_switch_on";
-        let help = "1 if the cluster-wide switch is on, by switch";
+        let help = "1 if a `switch` is on: `kill` (the bypass) or `shadow`";
         let mut on = Family::gauge(encoder, name, help)?;
         on.value(&[("switch", "kill")], switches.kill.into())?;
         on.value(&[("switch", "shadow")], switches.shadow.into())
@@ -308,7 +321,7 @@ impl Scrape {
             .value(&[], self.metrics.renews_certificate.into())?;
         if !self.metrics.listener_certificates.is_empty() {
             let name = "tollgate_listener_certificate_remaining_seconds";
-            let help = "Time until a listener's certificate expires; negative after expiry";
+            let help = "Time until the certificate of a `listener`, or its issuer, expires";
             let mut family = Family::gauge(encoder, name, help)?;
             for (listener, remaining) in &self.metrics.listener_certificates {
                 family.float(&[("listener", listener)], *remaining)?;
@@ -324,7 +337,8 @@ impl Scrape {
         let node = &self.metrics.node;
         let counters = &node.counters;
         let name = "tollgate_owner_checks";
-        let help = "Forwarded checks received as the key's owner, by outcome";
+        let help = "Checks received from peers, by `outcome`: `decided`, `repeated` (a retry), \
+            `not_owner` (normal while rebalancing) or `too_late` (this node was slow)";
         let mut checks = Family::counter(encoder, name, help)?;
         for (outcome, count) in [
             ("decided", &counters.decided_for_peers),
@@ -335,25 +349,26 @@ impl Scrape {
             checks.value(&[("outcome", outcome)], count.value())?;
         }
         let name = "tollgate_owner_refunds";
-        let help = "Charges refunded or rolled back";
+        let help = "Charges rolled back because another limit refused the check";
         Family::counter(encoder, name, help)?.value(&[], counters.rollbacks.value())?;
         let name = "tollgate_degraded_admissions";
-        let help = "Limit decisions that admitted a request with possibly incomplete counts";
+        let help = "Admissions, one for each limit, made while counts may have been missing";
         Family::counter(encoder, name, help)?.value(&[], counters.degraded_admissions.value())?;
         let name = "tollgate_degraded_decisions";
-        let help = "Limit decisions that this node made and marked degraded, by cause";
+        let help = "Decisions that this node made and flagged `degraded`, including refusals and \
+            peeks, by `cause`";
         let mut degraded = Family::counter(encoder, name, help)?;
         for (cause, count) in &node.degraded_decisions {
             degraded.value(&[("cause", cause.name())], *count)?;
         }
         let name = "tollgate_fallback_keys";
-        let help = "Local fallback counters, for keys decided without their owner";
+        let help = "Keys that the local fallback counts";
         Family::gauge(encoder, name, help)?.value(&[], node.fallback_keys)?;
         let name = "tollgate_node_pauses";
-        let help = "Process pauses detected";
+        let help = "Pauses from CPU starvation or a suspended machine";
         Family::counter(encoder, name, help)?.value(&[], counters.stalls.value())?;
         let name = "tollgate_log_dropped_lines";
-        let help = "Log lines dropped because the log buffer was full";
+        let help = "Log lines dropped because standard error was blocked or failed";
         Family::counter(encoder, name, help)?.value(&[], self.metrics.dropped_log_lines)
     }
 }

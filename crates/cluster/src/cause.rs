@@ -1,4 +1,4 @@
-//! Names the reasons for which a response is marked `degraded`.
+//! Names the reasons for which a response is flagged `degraded`.
 
 macro_rules! causes {
     ($($variant:ident = $name:literal, $reason:literal, $end:literal;)*) => {
@@ -22,7 +22,7 @@ macro_rules! causes {
                 match self { $(Self::$variant => $reason),* }
             }
 
-            /// Completes "the marks end".
+            /// Completes "this ends".
             #[must_use]
             pub const fn end(self) -> &'static str {
                 match self { $(Self::$variant => $end),* }
@@ -51,7 +51,7 @@ causes! {
         "the process stalled for longer than the check deadline twice within 0.5 s",
         "0.5 s after the last stall, so give it more CPU";
     SilentSeed = "silent_seed",
-        "the node has met no running cluster, and a seed is silent",
+        "the node has met no running cluster, and a seed is unreachable",
         "when that seed responds, when you forget it, or five minutes after the start";
     FormerPeers = "former_peers",
         "the node had peers before its restart, and has no seed that leads to them",

@@ -1,88 +1,13 @@
-//! The manual's tables list exactly the metrics and settings that the program has.
+//! The manual's tables list exactly the settings that the program has.
 
 use std::{collections::BTreeSet, fs};
 
-use tollgate_cluster::Cause;
-
-use crate::harness::{Dev, DevOptions, run_in, text};
+use crate::harness::{run_in, text};
 
 const ATTRIBUTES: &str = include_str!("../../../docs/reference/attributes.md");
 const CONFIGURATION: &str = include_str!("../../../docs/reference/configuration.md");
-const EVENTS: &str = include_str!("../../../docs/reference/events.md");
-const FAILURES: &str = include_str!("../../../docs/reference/failures.md");
-const MONITORING: &str = include_str!("../../../docs/reference/monitoring.md");
+const METERING: &str = include_str!("../../../docs/guide/metering.md");
 const POLICIES: &str = include_str!("../../../docs/reference/policies.md");
-
-/// The files that name metrics. A scrape would lack those of features that are off.
-const METRIC_SOURCES: [&str; 4] = [
-    include_str!("../../../crates/api/src/metrics.rs"),
-    include_str!("../../../crates/api/src/metrics/cluster.rs"),
-    include_str!("../../../crates/api/src/envoy/metrics.rs"),
-    include_str!("../../../crates/api/src/envoy/rule_set.rs"),
-];
-
-#[test]
-fn the_metric_tables_match_the_code() {
-    let mut documented = BTreeSet::new();
-    for name in documented_metrics() {
-        // The encoder adds this suffix to counters.
-        documented.insert(name.trim_end_matches("_total").to_owned());
-    }
-    let mut actual = BTreeSet::new();
-    for source in METRIC_SOURCES {
-        for rest in source.split("\"tollgate_").skip(1) {
-            let (name, _) = rest.split_once('"').unwrap();
-            actual.insert(format!("tollgate_{name}"));
-        }
-    }
-    assert_same(&documented, &actual);
-}
-
-#[test]
-fn every_scraped_metric_is_documented_under_its_full_name() {
-    let dev = Dev::start(&DevOptions {
-        nodes: 1,
-        policies: "[[limit]]\nname = \"all\"\nlimit = 1\nwindow = \"1m\"\n",
-        more: &[],
-    });
-    let scrape = dev.node(0).get("/metrics").unwrap().text;
-    assert!(scrape.contains("# TYPE "), "{scrape}");
-    let documented = documented_metrics();
-    for family in scrape
-        .lines()
-        .filter_map(|line| line.strip_prefix("# TYPE "))
-    {
-        let (name, kind) = family.split_once(' ').unwrap();
-        let suffix = if kind == "counter" { "_total" } else { "" };
-        assert!(documented.contains(&format!("{name}{suffix}")), "{family}");
-    }
-}
-
-#[test]
-fn the_values_of_the_call_label_match_the_code() {
-    let source = include_str!("../../../crates/api/src/endpoint.rs");
-    let arms = between(source, "The value of the `call` label", "}");
-    let list = between(MONITORING, "`call` is ", ".");
-    assert_same(&quoted(list, '`'), &quoted(arms, '"'));
-}
-
-#[test]
-fn the_causes_of_degraded_responses_match_the_code() {
-    let names = Cause::ALL.iter().map(|cause| cause.name().to_owned());
-    assert_same(&first_column(FAILURES, "| Cause | What"), &names.collect());
-    for cause in Cause::ALL {
-        let row = format!(
-            "| `{}` | {} | {} |",
-            cause.name(),
-            cause.reason(),
-            cause.end()
-        );
-        assert!(
-            FAILURES.to_lowercase().contains(&row.to_lowercase()),
-            "{row}"
-        );
-    }
-}
 
 #[test]
 fn the_node_settings_match_the_parser() {
@@ -93,7 +18,7 @@ fn the_node_settings_match_the_parser() {
     for (prefix, section) in [
         ("", general),
         ("", logs),
-        ("", EVENTS),
+        ("", METERING),
         ("http.", sockets),
         ("grpc.", sockets),
         ("redis.", sockets),
@@ -131,10 +56,6 @@ fn the_policy_fields_match_the_parser() {
         let documented = first_column(section, "| field |");
         assert_same(&documented, &accepted_fields("policies check", table));
     }
-}
-
-fn documented_metrics() -> BTreeSet<String> {
-    first_column(MONITORING, "| Metric |")
 }
 
 /// The fields that `command` lists when it rejects an unknown one in a TOML table.

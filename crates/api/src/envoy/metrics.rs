@@ -9,7 +9,7 @@ use crate::metrics::{Family, RuleMetrics};
 
 impl RuleMetrics for RuleSet {
     fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let help = "Envoy descriptors, by domain, configured rule and outcome";
+        let help = "Envoy descriptors, by `domain`, `rule` and `outcome`";
         let mut family = Family::counter(encoder, "tollgate_envoy_descriptors", help)?;
         for (domain, rule, metrics) in self.metrics() {
             for (outcome, label) in Outcome::LABELS {

@@ -150,7 +150,8 @@ impl Hits {
         (
             Self::Total,
             "tollgate_envoy_hits",
-            "Hits that Envoy descriptors asked for",
+            "Hits that Envoy descriptors asked for, by `domain` and `rule`, like all metrics of \
+             hits",
         ),
         (
             Self::WithinLimit,
@@ -160,7 +161,7 @@ impl Hits {
         (
             Self::NearLimit,
             "tollgate_envoy_near_limit_hits",
-            "Hits between envoy.near_limit_ratio of the limit and the limit",
+            "Hits between `envoy.near_limit_ratio` of the limit and the limit",
         ),
         (
             Self::OverLimit,

@@ -18,7 +18,7 @@ type PeerCounter = (&'static str, &'static str, fn(&LinkReport) -> u64);
 const PEER_COUNTERS: [PeerCounter; 4] = [
     (
         "tollgate_peer_forwarded",
-        "Checks forwarded, by peer",
+        "Checks and batches of credit forwarded, by `peer`",
         |link| {
             link.latencies
                 .buckets
@@ -28,17 +28,18 @@ const PEER_COUNTERS: [PeerCounter; 4] = [
     ),
     (
         "tollgate_peer_timeouts",
-        "Forwarded checks that timed out, by peer",
+        "Forwarded checks that timed out, by `peer`",
         |link| link.timeouts,
     ),
     (
         "tollgate_peer_breaker_openings",
-        "Times the circuit breaker opened, by peer",
+        "Times the circuit breaker opened, by `peer`",
         |link| link.breaker_openings,
     ),
     (
         "tollgate_peer_connects",
-        "Outgoing connections established, by peer",
+        "Connections opened, by `peer`; more than one per `max_connection_age` suggests an \
+         unstable network",
         |link| link.connects,
     ),
 ];
@@ -50,12 +51,13 @@ pub(super) fn encode_warnings(
     for (name, help, is_advice) in [
         (
             "tollgate_cluster_warnings",
-            "Warnings of the whole cluster that tollgate status lists, by kind",
+            "Warnings of the whole cluster, by `kind`; the previous values if a member is slow to \
+             report",
             false,
         ),
         (
             "tollgate_cluster_advice",
-            "Advice on limits that may work all the same, by kind",
+            "Info-level messages of the whole cluster, by `kind`",
             true,
         ),
     ] {
@@ -79,7 +81,9 @@ pub(super) fn encode_events(
     Family::gauge(encoder, "tollgate_events_pending", help)?.value(&[], events.pending)?;
     let help = "Events that wait on disk for the webhook";
     Family::gauge(encoder, "tollgate_events_spool_bytes", help)?.value(&[], events.spool_bytes)?;
-    let help = "Events that this node has dropped, by reason";
+    let help = "Events lost, by `reason`: `memory` (written too slowly), `file_error`, \
+        `spool_error`, `file_cap`, `spool_cap` (`events.max_disk_mb`) or `too_large` (the \
+        webhook's 413)";
     let mut dropped = Family::counter(encoder, "tollgate_events_dropped", help)?;
     for (reason, count) in &events.dropped {
         dropped.value(&[("reason", *reason)], *count)?;
@@ -103,7 +107,8 @@ pub(super) fn encode_replication(
 
 fn encode_transfers(replicas: &ReplicaReport, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let name = "tollgate_cluster_moving_slots";
-    let help = "Slots being rebalanced to or from this node, by direction";
+    let help = "Slots being rebalanced, by `direction` (`in` or `out`); stays above 0 if nodes \
+        cannot reach each other";
     let mut moving = Family::gauge(encoder, name, help)?;
     moving.value(&[("direction", "in")], replicas.incoming_slots as u64)?;
     moving.value(&[("direction", "out")], replicas.outgoing_slots as u64)?;
@@ -125,12 +130,12 @@ fn encode_transfers(replicas: &ReplicaReport, encoder: &mut DescriptorEncoder<'_
         ),
         (
             "tollgate_replica_reconciled_series",
-            "Counter updates received from nodes that counted without owning the slot",
+            "Counter updates received that a standby or fallback counted",
             replicas.reconciled,
         ),
         (
             "tollgate_replica_lost_series",
-            "Counter updates received that could not be stored",
+            "Counter updates dropped, because memory is low or a key has too many writers",
             replicas.lost,
         ),
     ] {
@@ -147,17 +152,18 @@ fn encode_followers(status: &StatusReport, encoder: &mut DescriptorEncoder<'_>) 
             .links()
             .filter_map(|(peer, link)| Some(([("peer", peer.as_str())], link.follower?)))
     };
-    let help = "Age of the oldest change not yet replicated, by peer";
+    let help = "Age of the oldest change not yet replicated, by `peer`; a crash loses that \
+        period's counts";
     let mut lag = Family::gauge(encoder, "tollgate_replication_lag_seconds", help)?;
     for (labels, follower) in followers() {
         lag.float(&labels, seconds(follower.lag.as_nanos()))?;
     }
-    let help = "Counter updates queued for replication, by peer";
+    let help = "Counter updates queued for replication, by `peer`";
     let mut series = Family::gauge(encoder, "tollgate_replication_waiting_series", help)?;
     for (labels, follower) in followers() {
         series.value(&labels, follower.waiting_series as u64)?;
     }
-    let help = "Slots queued for a full copy, by peer";
+    let help = "Slots queued for a full copy, by `peer`";
     let mut slots = Family::gauge(encoder, "tollgate_replication_waiting_slots", help)?;
     for (labels, follower) in followers() {
         slots.value(&labels, follower.slots_to_copy as u64)?;
@@ -169,7 +175,7 @@ pub(super) fn encode_peers(
     status: &StatusReport,
     encoder: &mut DescriptorEncoder<'_>,
 ) -> fmt::Result {
-    let help = "1 if the circuit breaker is open, by peer";
+    let help = "1 if the circuit breaker is open, by `peer`";
     let mut breakers = Family::gauge(encoder, "tollgate_peer_breaker_open", help)?;
     for peer in status.peers() {
         let is_open = !peer.is_reachable;
@@ -197,7 +203,7 @@ pub(super) fn encode_forwarding(
     let count = buckets.iter().map(|(_, count)| count).sum();
     let sum = seconds(readings().map(|reading| reading.sum_nanos).sum());
     let name = "tollgate_forward_latency_seconds";
-    let help = "Time from queueing a check for a peer to reading its reply";
+    let help = "Histogram of the time that forwarded checks take";
     let mut encoder = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
     encoder.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
 }
@@ -214,11 +220,11 @@ pub(super) fn encode_connectivity(
     status: &StatusReport,
     encoder: &mut DescriptorEncoder<'_>,
 ) -> fmt::Result {
-    let help = "1 if this node has lost the majority of the last stable membership";
+    let help = "1 while this node cannot reach a majority";
     Family::gauge(encoder, "tollgate_cluster_minority", help)?
         .value(&[], status.minority.into())?;
 
-    let help = "Shortest round trip of the last three pings, by peer";
+    let help = "Shortest round trip of the last three pings, by `peer`";
     let mut gauge = Family::gauge(encoder, "tollgate_peer_round_trip_seconds", help)?;
     for (peer, link) in status.links() {
         if let Some(round_trip) = link.round_trip {
@@ -226,13 +232,14 @@ pub(super) fn encode_connectivity(
         }
     }
 
-    let help = "1 if another member relays traffic around a broken link, by peer";
+    let help = "1 if another member relays traffic around a broken link, by `peer`";
     let mut gauge = Family::gauge(encoder, "tollgate_peer_relayed", help)?;
     for (peer, link) in status.links() {
         gauge.value(&[("peer", peer.as_str())], link.relayed_by.is_some().into())?;
     }
 
-    let help = "Value that a timeout setting needs to cover the round trip; present only while it is too short";
+    let help = "Value that a `setting` needs to cover the round trip to a `peer`; present only \
+        while it is too short";
     let mut gauge = Family::gauge(encoder, "tollgate_peer_timeout_needed_seconds", help)?;
     for (peer, link) in status.links() {
         if let Some(short) = link.short_timeout {
@@ -282,7 +289,7 @@ pub(super) fn encode_persistence(
     ] {
         Family::gauge(encoder, name, help)?.value(&[], value)?;
     }
-    let help = "Writes that failed or stalled";
+    let help = "Writes that failed, or stalled for 5 s";
     Family::counter(encoder, "tollgate_persistence_failures", help)?.value(&[], report.failures)
 }
 
