@@ -114,7 +114,10 @@ impl LogQueue {
             self.changed.notify_all();
             let dropped = self.dropped();
             if written.is_ok() && dropped > reported {
-                warn!(lines = dropped - reported, "lines of this log were dropped");
+                warn!(
+                    lines = dropped - reported,
+                    "lines of this log were dropped; check the log's reader and its disk"
+                );
                 reported = dropped;
             }
         }

@@ -175,7 +175,11 @@ async fn accept<L: Listener>(listener: &mut L) -> (L::Stream, Origin) {
             Ok(connection) => return connection,
             Err(error) => {
                 if !std::mem::replace(&mut has_warned, true) {
-                    warn!(%error, "connections cannot be accepted");
+                    warn!(
+                        %error,
+                        "connections cannot be accepted; raise the open-file limit, or look for \
+                         leaked connections"
+                    );
                 }
                 sleep(ACCEPT_BACKOFF).await;
             }

@@ -26,7 +26,7 @@ pub enum ConfigError {
     },
     /// A file has no limits left. A node assumes that it was truncated by accident.
     #[error(
-        "{}: contains no limits; use the kill switch to admit everything, or stop the node \
+        "{}: contains no limits; run `tollgate switch kill on` to admit everything, or stop the node \
          and delete last_good_policies in its data directory to run without limits",
         file.display()
     )]

@@ -77,7 +77,12 @@ impl Journal {
                 .is_ok()
         };
         for damage in log.replay(&mut visit)? {
-            warn!(file = %damage.kept_at.display(), cause = %damage.cause, "the usage journal is damaged");
+            warn!(
+                file = %damage.kept_at.display(),
+                cause = %damage.cause,
+                "the usage journal is damaged; some usage may be missing, so check the disk of \
+                 data_dir"
+            );
             // A batch that lacks an entry would give the numbers of written records to others.
             for batch in recovered.batches.values_mut() {
                 batch.checkpoint = None;

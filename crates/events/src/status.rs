@@ -79,7 +79,10 @@ impl Status {
         let mut failures = self.failures.lock();
         if let Some(error) = error.map(|it| it.to_string()) {
             if !failures.contains_key(activity) {
-                warn!(activity, error, "cannot deliver events");
+                warn!(
+                    activity,
+                    error, "cannot deliver events; the node retries, so fix what `error` names"
+                );
             }
             failures.insert(activity, error);
         } else if failures.remove(activity).is_some() {

@@ -127,7 +127,8 @@ impl Webhook {
         if bytes > 0 {
             warn!(
                 bytes,
-                "undelivered events stay in the spool until the next start"
+                "undelivered events stay in the spool until the next start; keep data_dir, and \
+                 start the node again"
             );
         }
     }

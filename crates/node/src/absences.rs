@@ -12,6 +12,10 @@
 //!
 //! A presumption can be wrong, so A's entry stays. If the same process returns, B warns that counts may be lost.
 //! A node sends its entries to each peer that connects, so that they outlast a rolling restart.
+//!
+//! After an hour or for lack of memory, a wrong presumption can lose what the minority admitted in the seconds before
+//! it noticed the partition, or what a stalled node had not replicated. After 24 hours, or if both sides are a
+//! majority, a key that both sides charged can lose all that one side counted.
 
 use std::collections::BTreeMap;
 
@@ -106,7 +110,11 @@ impl Absences {
             Some(member) => {
                 has_partition_healed |= entry.absence.is_in_majority;
                 if entry.was_presumed_stopped && entry.absence.boot == Some(member.boot) {
-                    warn!(node_id = %node, "a member that was taken for stopped is back: some counts may be lost");
+                    warn!(
+                        node_id = %node,
+                        "a member that was taken for stopped is back: some counts may be lost; a \
+                         long partition has healed, so check the keys whose counts must be exact"
+                    );
                     self.wrong_presumptions.lock().record_return(now);
                 }
                 false
@@ -152,7 +160,8 @@ impl Absences {
         if counters > 0 {
             warn!(
                 counters,
-                "two nodes continued the same counters: some counts are lost"
+                "two nodes continued the same counters: some counts are lost; both sides of a \
+                 partition acted as the majority, so check the keys whose counts must be exact"
             );
             self.wrong_presumptions
                 .lock()

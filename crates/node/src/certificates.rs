@@ -92,13 +92,13 @@ impl Validity {
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum IssueError {
     /// The CA key cannot be parsed.
-    #[error("the authority's key cannot be read: {0}")]
+    #[error("the CA's key cannot be read: {0}")]
     AuthorityKey(rcgen::Error),
     /// The CA certificate cannot be parsed, or is not that of a cluster's CA.
-    #[error("the authority's certificate cannot be read: {0}")]
+    #[error("the CA's certificate cannot be read: {0}")]
     AuthorityCertificate(String),
     /// The CA key does not match the CA certificate.
-    #[error("the authority's key does not belong to its certificate")]
+    #[error("the CA's key does not belong to its certificate")]
     AuthorityMismatch,
     /// The client name is invalid.
     #[error("a client's name must be 1 to 64 letters, digits, '.', '_' or '-'")]

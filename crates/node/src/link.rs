@@ -249,7 +249,12 @@ impl Link {
             BreakerTransition::Opened(opening) => {
                 self.counters.breaker_openings.increment();
                 self.usable.store(false, Ordering::Release);
-                warn!(%peer, ?opening, "breaker opened: checks of this peer fall back");
+                warn!(
+                    %peer,
+                    ?opening,
+                    "breaker opened: checks of this peer fall back; they go to the standby first, \
+                     so check the peer's process and network"
+                );
             }
             BreakerTransition::Closed => {
                 info!(%peer, "breaker closed: the peer answers");

@@ -176,7 +176,8 @@ async fn serve_stream(
             tokio::task::yield_now().await;
             let sent_at = server.local.clock.now();
             if sent_at.saturating_sub(now) > REPLACED_AFTER {
-                let message = "a check or an adjustment may count twice: its response is late";
+                let message = "a check or an adjustment may count twice: its response is late; this node \
+                     stalled for over a second, so give it more CPU";
                 server.local.backlog.record_loss(sent_at, message);
             }
         }

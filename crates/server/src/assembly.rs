@@ -116,7 +116,8 @@ impl Startup {
                     .policies_path
                     .as_deref()
                     .map(|path| display(path.display())),
-                "the policy file has no limits, so checks that name a policy fail"
+                "the policy file has no limits, so checks that name a policy fail; add a limit, \
+                 unless callers use only inline limits, Envoy or Redis"
             );
         }
         let config = NodeConfig {
@@ -281,7 +282,11 @@ fn log_start(node: &Node, file: &NodeSettings, seed: u64) {
 fn open_data_dir(file: &mut NodeSettings) -> Result<Option<DataDir>, StartError> {
     match file.data_dir.as_deref().map(DataDir::open).transpose() {
         Err(error @ DataDirError::Io { .. }) if file.persistence.is_none() => {
-            warn!(%error, "starting without a data directory");
+            warn!(
+                %error,
+                "starting without a data directory; the node gets a new id, and has no last good \
+                 policies and no events, until you make data_dir writable"
+            );
             file.data_dir = None;
             Ok(None)
         }
@@ -327,7 +332,11 @@ async fn warm_up(node: &Node) {
             .await
             .is_err()
     {
-        info!(node_id = %config.node, "serving before all owners of keys could be reached");
+        info!(
+            node_id = %config.node,
+            "serving before all owners of keys could be reached; standbys decide meanwhile; if \
+             this recurs, check UDP between the nodes"
+        );
     }
     drop(restored.await);
     drop(has_operator_state.await);

@@ -175,7 +175,8 @@ impl<S: Source> Poller<S> {
                 let files = S::NAME;
                 tracing::warn!(
                     files,
-                    "files change all the time: nothing new of them is taken"
+                    "files change all the time: nothing new of them is taken; let their writer \
+                     finish, or send SIGHUP"
                 );
                 CONFIRM_INTERVAL
             }

@@ -168,7 +168,8 @@ impl Service {
         if !gone.is_empty() {
             warn!(
                 ?gone,
-                "policies are gone: checks that name them are errors now"
+                "policies are gone: checks that name them are errors now; restore them, or update \
+                 the callers"
             );
         }
         self.long_limits
@@ -268,7 +269,10 @@ impl Service {
     /// Records and logs credentials that failed to reload.
     pub(crate) fn reject_credentials(&self, error: &ConfigError) {
         self.certificates.reloads.record_failure(error);
-        error!(%error, "the new certificates are wrong: the last good ones stay in force");
+        error!(
+            %error,
+            "the new certificates are wrong: the last good ones stay in force; fix the file"
+        );
     }
 }
 

@@ -41,7 +41,11 @@ impl Traces {
     /// pod or host, with other programs in mind.
     pub(crate) fn start(node: &NodeId, file: &NodeSettings) -> Option<Self> {
         Self::try_start(node, file.collector.as_ref()).unwrap_or_else(|error| {
-            warn!(%error, "trace export is disabled");
+            warn!(
+                %error,
+                "trace export is disabled; fix the variable or file that `error` names, and \
+                 restart the node"
+            );
             None
         })
     }
@@ -74,7 +78,7 @@ impl Traces {
     pub(crate) async fn flush(self) {
         self.stop.send_replace(true);
         if timeout(FLUSH_TIMEOUT, self.stop.closed()).await.is_err() {
-            warn!("timed out exporting the last spans");
+            warn!("timed out exporting the last spans; check the collector");
         }
     }
 }
@@ -100,7 +104,13 @@ async fn run(
             && warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL)
         {
             warned = Some(now());
-            warn!(%collector, %error, spans = batch.len(), "the collector does not take spans: they are lost");
+            warn!(
+                %collector,
+                %error,
+                spans = batch.len(),
+                "the collector does not take spans: they are lost; check the collector and its \
+                 URL"
+            );
         }
         if queue.is_closed() && queue.is_empty() {
             return;

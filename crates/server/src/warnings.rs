@@ -157,7 +157,7 @@ impl Survey {
             ),
         };
         let message = format!(
-            "the cluster has {count} members, {effect}; run a central tier of a few nodes instead"
+            "the cluster has {count} members, {effect}; run a shared cluster of a few nodes instead"
         );
         Some(warning(kind, &message, &[]))
     }

@@ -361,8 +361,11 @@ fn the_log_reports_every_eviction_by_the_time_the_node_stops() {
     let evicted = 40_020 - keys(&dev);
     dev.stop(0);
     let log = dev.until_logged(0, "the node has left", 1);
-    let lines = log.split("evicted live counters counters=").skip(1);
-    let counts = lines.map(|it| it.split(' ').next().unwrap().parse::<u64>().unwrap());
+    let fields = log
+        .lines()
+        .filter(|line| line.contains("evicted live counters"))
+        .map(|line| line.split_once(" counters=").unwrap().1);
+    let counts = fields.map(|it| it.split(' ').next().unwrap().parse::<u64>().unwrap());
     assert_eq!(counts.sum::<u64>(), evicted, "{log}");
 }
 

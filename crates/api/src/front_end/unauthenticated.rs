@@ -68,7 +68,8 @@ impl Unauthenticated {
             if !std::mem::replace(&mut queue.has_warned, true) {
                 warn!(
                     limit = queue.capacity,
-                    "too many connections are silent or unauthenticated; closing the oldest"
+                    "too many connections are silent or unauthenticated; closing the oldest; find \
+                     the client, or raise the open-file limit"
                 );
             }
         }

@@ -11,6 +11,9 @@
 //!
 //! A voter that is not present is *missing*: it is either unreachable or down.
 //!
+//! The voters are kept only in memory. A node that joins a minority is part of it, but nodes that start during a
+//! partition and meet no older member count as a majority. Weights play no part.
+//!
 //! The survivors of an abrupt scale-down should not have to wait those five minutes. DNS can tell them that the other
 //! nodes were stopped on purpose: a node is *delisted* once the DNS name used to find peers no longer returns it. That
 //! adds two rules, the second of which keeps the first from creating two majorities:
@@ -47,7 +50,7 @@ pub enum ForgetError {
     StillMember,
     /// The id is wrong, or the cluster neither misses that node nor warns of it.
     #[error(
-        "no member is waiting for a node with this id; `tollgate status` names the missing nodes, and the host by which to forget a silent seed"
+        "no member is waiting for a node with this id; `tollgate status` names the missing nodes, and the host by which to forget an unreachable seed"
     )]
     NotMissing,
 }

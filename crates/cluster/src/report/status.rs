@@ -291,7 +291,7 @@ impl OverridesReport {
         }
         if self.stale_masks > 0 {
             warnings.push(format!(
-                "{} of the overrides may no longer match their credential after a reload; `tollgate overrides list` marks them",
+                "{} of the overrides may no longer match their credential after a reload; `tollgate overrides list` shows which",
                 self.stale_masks
             ));
         }

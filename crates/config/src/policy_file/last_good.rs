@@ -62,7 +62,12 @@ impl Settings {
         if previous.trim_end() != json
             && let Err(error) = data.write(FILE_NAME, &json)
         {
-            tracing::warn!(target: "tollgate::config", %error, "cannot save the last good policies");
+            tracing::warn!(
+                target: "tollgate::config",
+                %error,
+                "cannot save the last good policies; make data_dir writable, or a restart with a \
+                 rejected file uses an older version or none"
+            );
         }
     }
 }

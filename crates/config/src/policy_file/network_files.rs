@@ -157,7 +157,11 @@ impl NetworkFiles {
         if previous.as_deref().map_or("{}", str::trim_end) != json
             && let Err(error) = data.write(SAVED, &json)
         {
-            tracing::warn!(target: "tollgate::config", %error, "cannot save the last good lists of networks");
+            tracing::warn!(
+                target: "tollgate::config",
+                %error,
+                "cannot save the last good lists of networks; make data_dir writable"
+            );
         }
     }
 

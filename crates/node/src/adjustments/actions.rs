@@ -244,7 +244,8 @@ impl Actions {
         backlog.reserve(updates.len()).ok_or_else(|| {
             backlog.record_loss(
                 self.clock.now(),
-                "refused an adjustment: too many are pending",
+                "refused an adjustment: too many are pending; the caller got 503 and should \
+                 repeat it; check the network between the nodes",
             );
             ActionError::Unreachable
         })

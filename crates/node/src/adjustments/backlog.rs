@@ -25,8 +25,8 @@ pub(crate) const MAX_WAITING: usize = 4_096;
 pub(crate) const RETRY_INTERVAL: Nanos = Nanos::from_millis(100);
 const WAITING_REFUND_INTERVAL: Nanos = Nanos::from_millis(30_000);
 const LOG_INTERVAL: Nanos = Nanos::from_millis(1_000);
-pub(crate) const CHARGE_MISSING: &str =
-    "a change may miss its charge: stopped waiting for an absent member";
+pub(crate) const CHARGE_MISSING: &str = "a change may miss its charge: stopped waiting for an absent member; usage records are right, \
+     but reset a key that is wrongly refused";
 
 #[derive(Debug)]
 pub(crate) struct AdjustmentBacklog {
@@ -157,7 +157,8 @@ impl AdjustmentBacklog {
             Some(room) => self.add([(adjustment, room)]),
             None => self.record_loss(
                 adjustment.queued_at,
-                "a charge stays: too much is outstanding",
+                "a charge stays: too much is outstanding; a rollback or refund was dropped; if \
+                 this is frequent, check the network between the nodes",
             ),
         }
     }
@@ -181,7 +182,8 @@ impl AdjustmentBacklog {
         if logged_at.is_none_or(|at| now.saturating_sub(at) >= WAITING_REFUND_INTERVAL) {
             self.record_loss(
                 now,
-                "a refund without an id exceeds its counter, and may take later charges",
+                "a refund without an id exceeds its counter, and may take later charges; this is \
+                 harmless if its units were really charged; otherwise look for a stalled member",
             );
         }
     }
@@ -198,7 +200,8 @@ impl AdjustmentBacklog {
             let Some(room) = room.or_else(|| self.reserve(1)) else {
                 self.record_loss(
                     now,
-                    "a change of a counter is lost: too many wait for an owner",
+                    "a change of a counter is lost: too many wait for an owner; a count may be \
+                     too high, so check the network between the nodes",
                 );
                 return None;
             };

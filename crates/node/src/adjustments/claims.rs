@@ -9,6 +9,13 @@
 //! Only the key's owner decides a claim. A claim never fails over, because a slow owner and its replica would each
 //! accept one use. Without the owner it stays undecided: the client is told that its action is *pending*, and this node
 //! retries the claim every second. It gives up, and reports the loss, only when an earlier claim could have expired.
+//!
+//! A pending action is dropped if its claim turns out to be taken, or if the receipt is older than the store remembers.
+//! Say that this node's first try takes the claim, and the response is lost. The retry then finds it taken, just as if
+//! the client had repeated the call elsewhere. Applying the action might apply it twice, so the node drops it, and
+//! raises `lost_adjustments` because the earlier use may have been its own.
+//!
+//! A receipt can still be used twice if a crash, stall, partition or restart hides its first claim.
 
 use std::{
     sync::{Arc, Weak},
@@ -225,7 +232,8 @@ impl UnclaimedAction {
                 .min_charge_age
                 .max(self.timing.min_charge_age.saturating_add(waited));
             if timing.min_charge_age >= actions.claims.max_age(self.lifetime) {
-                let message = "dropped a pending action: its receipt could not be claimed in time";
+                let message = "dropped a pending action: its receipt could not be claimed in time; a refund \
+                     or settlement is lost, so check the network between the nodes";
                 return self.give_up(&actions, now, message);
             }
             match actions
@@ -243,9 +251,15 @@ impl UnclaimedAction {
                 Ok(Claim::Undecided | Claim::Unanswered) => found_used = 0,
                 Err(ActionError::Used) if found_used < MAX_FOUND_USED => found_used += 1,
                 Err(ActionError::Used) => {
-                    warn!(check = %self.receipt.id, "dropped a pending action: its receipt is marked as used");
+                    warn!(
+                        check = %self.receipt.id,
+                        "dropped a pending action: its receipt is marked as used; unless the \
+                         caller used one id twice, a refund or settlement is lost, so check that \
+                         key's count"
+                    );
                     if matches!(first, Claim::Unanswered) {
-                        let message = "a pending action may be lost: its own claim got no response";
+                        let message = "a pending action may be lost: its own claim got no response; check \
+                             that key's count, and the network between the nodes";
                         return self.give_up(&actions, now, message);
                     }
                     // Another call with this receipt has taken effect, as when a client repeats one
@@ -254,7 +268,8 @@ impl UnclaimedAction {
                     return;
                 }
                 Err(_too_old) => {
-                    let message = "dropped a pending action: memory for used receipts is full";
+                    let message = "dropped a pending action: memory for used receipts is full; a refund or \
+                         settlement is lost, so raise max_memory_mb";
                     return self.give_up(&actions, now, message);
                 }
             }

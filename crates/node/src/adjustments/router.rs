@@ -9,6 +9,16 @@
 //! A peer *rejects* an adjustment if it does not have the charge, for example because the key has
 //! moved. The adjustment then returns to the backlog, with a `Rejection` that names the peer.
 //! Once the charger has rejected it, only the owner can have the charge.
+//!
+//! The wait for the charger is bounded:
+//!
+//! | The charger | The adjustment waits for up to |
+//! | --- | --- |
+//! | is a member, but does not respond | 8 s. It keeps waiting if the owner cannot reach the charger either, or if it was already sent there, and so may have been applied |
+//! | is absent, and charged as a standby, in a fallback or since it vanished | five minutes, while the backlog is under half full |
+//!
+//! If the owner then applies a refund in place of a standby, any amount beyond the owner's own admissions may count
+//! again until the counter is compacted.
 
 use std::sync::Arc;
 
@@ -37,8 +47,8 @@ const CHARGER_TIMEOUT: Nanos = Nanos::from_millis(8_000);
 const NEWS_DELAY: Nanos = Nanos::from_millis(1_000);
 /// The extra wait between tries while an owner lacks the charge to undo, which can last minutes.
 const MISSING_CHARGE_BACKOFF: Nanos = Nanos::from_millis(1_000);
-const FALLBACK_UNREACHABLE: &str =
-    "a change may miss its charge: the node whose fallback made it is unreachable or older";
+const FALLBACK_UNREACHABLE: &str = "a change may miss its charge: the node whose fallback made it is unreachable or older; usage \
+     records are right, but reset a key that is wrongly refused";
 
 #[derive(Debug)]
 pub(crate) struct AdjustmentRouter {

@@ -124,7 +124,8 @@ impl Discovery {
             // The counters did not arrive, so the node becomes active without them.
             Some(JoinTimeoutOutcome::Cold) => {
                 tracing::warn!(
-                    "the counts of this node's slots have not come in time: it goes on without"
+                    "the counts of this node's slots have not come in time: it goes on without; \
+                     some counters start too low, so check the network and the peers' CPU"
                 );
             }
             None => {}
@@ -188,7 +189,12 @@ impl Discovery {
         let is_refusal = !error.may_heal();
         // Every round repeats a refusal, so only the first refusal from an address is a warning.
         if is_refusal && !attempts.is_refused_by(address) {
-            tracing::warn!(%address, error = error.to_string(), "a seed does not take this node in");
+            tracing::warn!(
+                %address,
+                error = error.to_string(),
+                "a seed does not take this node in; compare the two nodes' secrets, ids and \
+                 clocks"
+            );
         } else {
             tracing::debug!(%address, error = error.to_string(), "cannot join through a seed");
         }

@@ -197,7 +197,8 @@ impl Driver {
         if late > self.local.swim.suspicion_timeout().saturating_add(patience) {
             tracing::warn!(
                 late_ms = late.ceil_millis(),
-                "control did not run for a while"
+                "control did not run for a while; peers may declare this node down, so give it \
+                 more CPU"
             );
             self.local.rejoin(now, "paused");
             self.publish_and_activate(now);

@@ -174,7 +174,7 @@ impl FetchError {
             Self::OtherCluster => CLUSTER_SETTINGS,
             Self::Closed(error) if CloseCode::of(error).is_some() => CLUSTER_SETTINGS,
             Self::Dial(DialError::Handshake(_)) | Self::Closed(_) => {
-                "the secret files, or the authority and the cluster name of both certificates, and the clocks"
+                "the secret files, or the CA and the cluster name of both certificates, and the clocks"
             }
             Self::Dial(_)
             | Self::Stream(_)

@@ -139,7 +139,7 @@ fn view_of(membership: &Membership) -> View {
     }
 }
 
-/// Logs a membership change. The messages are documented in `docs/reference/monitoring.md`.
+/// Logs a membership change. Operators search for these messages, so keep their beginnings.
 fn log_change(change: &Change) {
     match change {
         Change::MemberUp(new) => {
@@ -153,10 +153,17 @@ fn log_change(change: &Change) {
             "a member has changed"
         ),
         // SWIM has declared the member down, and its grace period has begun.
-        Change::MemberDoubted(node) => tracing::info!(node_id = %node, "a member is doubted"),
+        Change::MemberDoubted(node) => tracing::info!(
+            node_id = %node,
+            "a member is doubted; it missed probes, and keeps its keys while it is suspect"
+        ),
         // The member's packets still arrive, so it is not removed.
         Change::MemberVetoed(node) => {
-            tracing::info!(node_id = %node, "a member is said to be down, but it is heard");
+            tracing::info!(
+                node_id = %node,
+                "a member is said to be down, but it is heard; check the network between it and \
+                 the other members"
+            );
         }
         Change::MemberBack(node) => tracing::info!(node_id = %node, "a member is back"),
         Change::MemberGone { was, why } => {
@@ -168,7 +175,11 @@ fn log_change(change: &Change) {
             tracing::info!(node_id = %was.node, why, "a member is gone");
         }
         Change::MembersFull(node) => {
-            tracing::warn!(node_id = %node, "there are too many members: one was left out");
+            tracing::warn!(
+                node_id = %node,
+                "there are too many members: one was left out; run a shared cluster of a few \
+                 nodes instead"
+            );
         }
         Change::PlacementChanged { fingerprint } => {
             tracing::info!(

@@ -221,13 +221,23 @@ async fn read_replies(link: Arc<Link>, receive: RecvStream) {
                 Ok(Some(frame)) => frame,
                 Ok(None) => break,
                 Err(error) => {
-                    warn!(peer = %link.peer, %error, "closing peer connection: malformed frame");
+                    warn!(
+                        peer = %link.peer,
+                        %error,
+                        "closing peer connection: malformed frame; compare the two nodes' \
+                         versions and cluster.toml"
+                    );
                     return;
                 }
             };
             let id = FrameId::from_wire(frame.id);
             if let Err(error) = handle_reply(&link, now, id, frame.body) {
-                warn!(peer = %link.peer, %error, "closing peer connection: malformed reply");
+                warn!(
+                    peer = %link.peer,
+                    %error,
+                    "closing peer connection: malformed reply; compare the two nodes' versions \
+                     and cluster.toml"
+                );
                 return;
             }
         }
@@ -273,7 +283,11 @@ fn handle_reply(link: &Link, now: Nanos, id: FrameId, mut body: &[u8]) -> Result
         Reply::Fault(problem) => {
             let was_logged = std::mem::replace(&mut link.state.lock().logged_unsupported, true);
             if !was_logged {
-                warn!(peer = %link.peer, problem, "peer does not understand");
+                warn!(
+                    peer = %link.peer,
+                    problem,
+                    "peer does not understand; compare the two nodes' versions and cluster.toml"
+                );
             }
             // `TooLate` tells the caller that nothing was counted, so that the check fails over at once.
             complete(Response::Failed(Failure::TooLate));

@@ -90,11 +90,11 @@ impl Node {
     }
 }
 
-/// Ordinary deploys can mark a few responses, so this is advice.
+/// Ordinary deploys can degrade a few responses, so this is only info.
 fn degraded_responses(cause: Cause) -> Finding {
     let (name, reason, end) = (cause.name(), cause.reason(), cause.end());
     WarningKind::Degraded.finding(format!(
         "responses of {MEMBERS} are degraded, or were in the last minute, with the cause `{name}`: \
-         {reason}; such marks end {end}"
+         {reason}; this ends {end}"
     ))
 }

@@ -8,6 +8,10 @@
 //! 1. [`Node::hand_over`] transfers the node's slots to other members.
 //! 2. [`Node::depart`] delivers failover counts and pending refunds to the keys' owners, and ends the membership.
 //! 3. [`Node::save`] writes the last changes to disk, if the node has persistence.
+//!
+//! A node that lacks the CPU to finish its handoff loses the slots whose standby leaves too. Its last status names
+//! them, so that peers flag their keys `degraded`. If it crashes just as it starts to leave, slots that lose both
+//! copies may go unflagged. Failover counts that it admitted in its last seconds may never reach their owner.
 
 use std::time::Duration;
 
@@ -42,7 +46,7 @@ impl Node {
         self.hand_over().await;
         self.depart().await;
         if timeout(SAVE_TIMEOUT, self.save()).await.is_err() {
-            warn!("stopping before the last counters were saved");
+            warn!("stopping before the last counters were saved; check the disk of data_dir");
         }
     }
 
@@ -64,7 +68,10 @@ impl Node {
         self.send_failover_counts_now();
         self.await_handoff(started).await;
         if !self.has_peers() && self.has_absent_members() && self.has_counters() {
-            warn!("leaving with counters that no member has taken");
+            warn!(
+                "leaving with counters that no member has taken; they are lost unless they are \
+                 saved, so replace a failed member before you restart another"
+            );
         }
     }
 
@@ -93,7 +100,10 @@ impl Node {
             }
             let all_handed_off = handoff.drained(|| self.view());
             if timeout_at(handoff_deadline, all_handed_off).await.is_err() {
-                warn!("leaving before all slots were handed over");
+                warn!(
+                    "leaving before all slots were handed over; standbys continue from their \
+                     replicas; unless all nodes are stopping, check the network and CPU"
+                );
                 sleep(RELAY_PERIOD).await;
                 return;
             }
@@ -163,7 +173,10 @@ impl Node {
         self.send_failover_counts_now();
         let delivered = timeout(DELIVERY_TIMEOUT, self.await_deliveries());
         if delivered.await.is_err() {
-            warn!("leaving before all changes of counters were told");
+            warn!(
+                "leaving before all changes of counters were told; a count may be too high, so \
+                 check the network between the nodes"
+            );
         }
         // A partition may have healed meanwhile. Members that rejoin can then pass slots to this node. It does
         // not decide those slots, so it may withhold them for a second in case another member does. The wait must

@@ -205,7 +205,11 @@ fn follow_wall_clock(node: &Node) {
         .ceil_millis()
         .wrapping_sub(old_origin.ceil_millis())
         .cast_signed();
-    warn!(step_ms, "wall clock changed");
+    warn!(
+        step_ms,
+        "wall clock changed; fixed windows have moved with it; if this recurs, check time \
+         synchronisation"
+    );
 }
 
 /// Nodes announce a *loss* when a member disappears with the only copy of some counters. This reviews the known losses,

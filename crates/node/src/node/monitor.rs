@@ -147,7 +147,8 @@ impl Monitor {
             let peers: Vec<_> = mismatches.iter().map(NodeId::as_str).collect();
             warn!(
                 ?peers,
-                "secrets or CAs differ between members: new connections will fail"
+                "secrets or CAs differ between members: new connections will fail; return to the \
+                 last rotation step that all nodes had"
             );
         }
         self.ca_mismatches = mismatches;

@@ -111,7 +111,8 @@ impl Router {
             local.outages.record_failure(now);
         }
         if has_returned && local.outages.take_split_under_load() {
-            let message = "a check or an adjustment may count twice: this node was cut off in use";
+            let message = "a check or an adjustment may count twice: this node was cut off in use; check \
+                 the network between the nodes, and reset a key that is wrongly refused";
             local.backlog.record_loss(now, message);
         }
         let has_new_identity = self.statuses.handle_view(view);
@@ -174,5 +175,10 @@ impl Router {
 }
 
 pub(super) fn log_loss(loss: &Loss) {
-    warn!(node_id = %loss.node, slots = loss.slots.len(), "slots have lost every copy: their keys are degraded");
+    warn!(
+        node_id = %loss.node,
+        slots = loss.slots.len(),
+        "slots have lost every copy: their keys are degraded; restart the lost nodes with their \
+         data directories, and set zones if they failed together"
+    );
 }

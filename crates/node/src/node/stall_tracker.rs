@@ -90,7 +90,8 @@ impl StallLog {
             Some(summary) => warn!(
                 pauses = summary.count,
                 longest_ms = summary.longest.ceil_millis(),
-                "this process was paused: what waited is answered as too late"
+                "this process was paused: what waited is answered as too late; give it more CPU, \
+                 and do not suspend it"
             ),
             None => debug!(length_ms, "this process was paused again"),
         }

@@ -214,7 +214,10 @@ fn publish_side(node: &Node, now: Nanos, view: &View, side: Side) {
     // A leaving node outlives its connections by a moment, and would log a false loss of the majority.
     if is_cut_off != was_cut_off && view.phase() != Phase::Leaving {
         match is_cut_off {
-            true => warn!("lost the majority of the cluster: responses are degraded"),
+            true => warn!(
+                "lost the majority of the cluster: responses are degraded; repair the network, or \
+                 restart or forget the nodes that `tollgate status` names"
+            ),
             false => info!("regained the majority of the cluster"),
         }
     }

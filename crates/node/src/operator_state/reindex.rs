@@ -50,13 +50,14 @@ impl OperatorState {
         if report.inactive > 0 {
             warn!(
                 count = report.inactive,
-                "overrides do not fit the policies and are inactive"
+                "overrides do not fit the policies and are inactive; `tollgate overrides list` \
+                 says why"
             );
         }
         if report.stale_masks > 0 {
             warn!(
                 count = report.stale_masks,
-                "overrides of credentials may no longer match"
+                "overrides of credentials may no longer match; set them again"
             );
         }
     }

@@ -203,7 +203,10 @@ impl Saver {
             let inspection = *requested.borrow_and_update();
             let is_lost = self.storage.has_lost_blocks();
             if is_lost {
-                warn!("the files of overrides and switches were removed; saving them again");
+                warn!(
+                    "the files of overrides and switches were removed; saving them again; find \
+                     what deletes files in state/operator"
+                );
                 self.log_entries = None;
             }
             let is_behind = *changes.borrow() > self.progress.borrow().sequence;
@@ -222,7 +225,11 @@ impl Saver {
             let error = error.to_string();
             self.progress.send_modify(|progress| {
                 if progress.error.as_ref() != Some(&error) {
-                    error!(error, "cannot save overrides and switches");
+                    error!(
+                        error,
+                        "cannot save overrides and switches; they apply from memory while the \
+                         node retries, so check the disk of data_dir"
+                    );
                 }
                 progress.error = Some(error);
             });

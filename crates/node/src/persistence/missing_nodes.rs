@@ -38,7 +38,11 @@ pub(super) fn is_wait_over(
     }
     let missing = former.into_iter().flat_map(FormerCluster::missing);
     let nodes: Vec<_> = missing.map(|it| it.node.as_str()).collect();
-    warn!(?nodes, "no longer waiting for saved counters");
+    warn!(
+        ?nodes,
+        "no longer waiting for saved counters; start these nodes with their data directories to \
+         get their counts back"
+    );
     true
 }
 

@@ -94,7 +94,7 @@ impl Writer {
             && loader.load(&mut *self.storage, replay).await.is_err()
         {
             // The node has stopped while the old log was still unreadable, so nothing from this run was saved.
-            error!("stopping before the last counters were saved");
+            error!("stopping before the last counters were saved; check the disk of data_dir");
             return;
         }
         loop {
@@ -196,7 +196,7 @@ impl Writer {
                 sleep(pause.into()).await;
             }
         }
-        error!("stopping before the last counters were saved");
+        error!("stopping before the last counters were saved; check the disk of data_dir");
     }
 
     /// Publishes when the write began, so that the node can notice a disk that hangs.
@@ -302,7 +302,8 @@ impl Writer {
             error!(
                 dropped = evicted,
                 kept_in = backup_path.as_ref().map(|path| display(path.display())),
-                "saved counters do not fit in max_memory_mb"
+                "saved counters do not fit in max_memory_mb; raise it, and restore the files in \
+                 `kept_in`"
             );
             self.state.lock().evicted_during_restore = evicted;
         }

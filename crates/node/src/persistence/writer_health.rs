@@ -74,7 +74,11 @@ impl WriterHealth {
     /// Counts a failure, and logs it unless it repeats the previous one.
     pub(super) fn record_failure(&mut self, error: String) {
         if self.error.as_ref() != Some(&error) {
-            error!(error, "cannot save counters");
+            error!(
+                error,
+                "cannot save counters; checks continue from memory while the node retries, so \
+                 check the disk and persistence.max_disk_mb"
+            );
         }
         self.failures += 1;
         self.error = Some(error);

@@ -196,12 +196,22 @@ async fn read_frames(mut receiver: Receiver<'_>, receive: RecvStream) {
                 Ok(None) => break,
                 Ok(Some(frame)) => frame,
                 Err(error) => {
-                    warn!(%source, %error, "closing peer connection: malformed frame");
+                    warn!(
+                        %source,
+                        %error,
+                        "closing peer connection: malformed frame; compare the two nodes' \
+                         versions and cluster.toml"
+                    );
                     return;
                 }
             };
             if let Err(error) = receiver.handle_frame(frame.version, frame.body).await {
-                warn!(%source, %error, "closing peer connection: malformed delivery");
+                warn!(
+                    %source,
+                    %error,
+                    "closing peer connection: malformed delivery; compare the two nodes' versions \
+                     and cluster.toml"
+                );
                 return;
             }
         }

@@ -86,7 +86,12 @@ impl MemoryWatch {
             self.last_forgotten = Some(now);
             if self.forgotten_throttle.try_acquire(now) {
                 let max_memory_mb = stats.max_bytes >> 20;
-                warn!(forgotten, max_memory_mb, "memory for used receipts is full");
+                warn!(
+                    forgotten,
+                    max_memory_mb,
+                    "memory for used receipts is full; the oldest ids are rejected, so raise \
+                     max_memory_mb if callers settle that late"
+                );
             }
         }
     }
@@ -129,7 +134,10 @@ impl MemoryWatch {
             None => WARN_AT_PERCENT,
         };
         if self.high_usage.is_none() && percent >= threshold {
-            warn!(percent, max_memory_mb, "counter memory is nearly full");
+            warn!(
+                percent,
+                max_memory_mb, "counter memory is nearly full; raise max_memory_mb or add nodes"
+            );
         }
         self.high_usage = (percent >= threshold).then_some(percent);
         let evicted = live_evictions(stats);
@@ -164,7 +172,9 @@ impl MemoryWatch {
             let max_memory_mb = stats.max_bytes >> 20;
             warn!(
                 percent,
-                max_memory_mb, "counter memory would be full with one member gone"
+                max_memory_mb,
+                "counter memory would be full with one member gone; raise max_memory_mb or add \
+                 nodes before you restart any"
             );
         }
         self.high_forecast = forecast;
@@ -183,7 +193,8 @@ impl MemoryWatch {
                 max_memory_mb,
                 limits = limits.join(", "),
                 grown = grown.join(", "),
-                "evicted live counters"
+                "evicted live counters; their keys start again from zero, so raise max_memory_mb \
+                 or add nodes"
             );
         }
     }
@@ -212,7 +223,7 @@ impl MemoryWatch {
         });
         let is_recent = |at: &Nanos| now.saturating_sub(*at) < EVICTION_SHOWN_FOR;
         let receipts = self.last_forgotten.filter(is_recent).map(|_| {
-            "memory for used receipts is full, so refunds, settlements and reports of the oldest ids \
+            "memory for used decision IDs is full, so refunds, settlements and reports of the oldest ids \
              are rejected; raise max_memory_mb or add nodes"
                 .to_owned()
         });

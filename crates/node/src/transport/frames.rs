@@ -99,11 +99,21 @@ impl StreamError {
         match self {
             Self::Ended => debug!(%peer, "peer stream ended"),
             Self::Malformed(problem) => {
-                warn!(%peer, problem, "closing peer connection: malformed frames");
+                warn!(
+                    %peer,
+                    problem,
+                    "closing peer connection: malformed frames; compare the two nodes' versions \
+                     and cluster.toml"
+                );
                 CloseCode::Malformed.close(connection);
             }
             Self::Refused(reason) => {
-                warn!(%peer, reason, "closing peer connection: refused");
+                warn!(
+                    %peer,
+                    reason,
+                    "closing peer connection: refused; compare the two nodes' versions and \
+                     cluster.toml"
+                );
                 CloseCode::Refused.close(connection);
             }
         }

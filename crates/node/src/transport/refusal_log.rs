@@ -143,7 +143,13 @@ impl RefusalLog {
         let reason = refusal.name();
         let detail = refusal.detail();
         if self.is_new(remote.ip(), reason) {
-            tracing::warn!(%remote, reason, detail, "refused a connection");
+            tracing::warn!(
+                %remote,
+                reason,
+                detail,
+                "refused a connection; if the caller is yours, check its certificate's expiry, CA \
+                 and cluster name"
+            );
         } else {
             tracing::debug!(%remote, reason, detail, "refused a connection again");
         }

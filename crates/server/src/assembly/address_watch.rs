@@ -34,7 +34,12 @@ pub(super) async fn run(node: Arc<Node>, edge: Arc<Service>, quic: QuicSettings)
             continue;
         }
         if let Some(new) = detect(&node, &quic).await.filter(|new| *new != ip) {
-            warn!(old = %ip, %new, "the advertised address is no longer local: rejoining at the new address");
+            warn!(
+                old = %ip,
+                %new,
+                "the advertised address is no longer local: rejoining at the new address; update \
+                 the seeds that name the old one"
+            );
             edge.set_address_warning(Some(format!(
                 "the advertised address {ip} is no longer local, so this node has rejoined at {new}; \
                  update any seeds that name the old address"
@@ -43,7 +48,11 @@ pub(super) async fn run(node: Arc<Node>, edge: Arc<Service>, quic: QuicSettings)
             (ip, notice_periods) = (new, NOTICE_PERIODS);
         } else {
             if !std::mem::replace(&mut is_logged, true) {
-                warn!(address = %ip, "the advertised address is no longer local");
+                warn!(
+                    address = %ip,
+                    "the advertised address is no longer local; restore the address, or restart \
+                     with another --advertise"
+                );
             }
             notice_periods = 0;
             node.mark_degraded_for(Cause::AddressLost, 2 * PERIOD);

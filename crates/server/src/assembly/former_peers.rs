@@ -22,11 +22,13 @@ pub(super) fn start(node: Arc<Node>, data: Arc<DataDir>) {
         if had_peers && becomes_active_alone(&node).await {
             if node.config().seeds.is_empty() {
                 warn!(
-                    "this node had peers and has no seeds: responses are degraded until a peer finds it"
+                    "this node had peers and has no seeds: responses are degraded until a peer \
+                     finds it; give it seeds"
                 );
             } else {
                 warn!(
-                    "this node had peers and its seed leads to none: responses are degraded until a peer finds it"
+                    "this node had peers and its seed leads to none: responses are degraded until \
+                     a peer finds it; add another node to its seeds"
                 );
             }
             if timeout(FORMER_PEERS_WAIT, meets_peer(&node)).await.is_ok() {
@@ -57,6 +59,6 @@ async fn meets_peer(node: &Node) -> bool {
 async fn save(data: &Arc<DataDir>, has_peers: bool) {
     let data = Arc::clone(data);
     if let Ok(Err(error)) = spawn_blocking(move || data.set_had_peers(has_peers)).await {
-        error!(%error, "cannot record whether this node has peers");
+        error!(%error, "cannot record whether this node has peers; make data_dir writable");
     }
 }

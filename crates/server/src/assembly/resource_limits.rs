@@ -25,12 +25,15 @@ pub(super) fn counter_budget(configured: u64) -> u64 {
             max_memory_mb,
             limit_mb,
             budget_mb = budget / MIB,
-            "max_memory_mb does not fit in the cgroup memory limit; using a smaller budget"
+            "max_memory_mb does not fit in the cgroup memory limit; using a smaller budget; lower \
+             it, or raise the container's limit"
         );
     } else if limit.saturating_sub(budget) < HEADROOM_BYTES {
         warn!(
             max_memory_mb,
-            limit_mb, "max_memory_mb is less than 128 MiB below the cgroup memory limit"
+            limit_mb,
+            "max_memory_mb is less than 128 MiB below the cgroup memory limit; lower it, or raise \
+             the container's limit"
         );
     }
     budget

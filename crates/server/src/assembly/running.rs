@@ -72,7 +72,12 @@ impl Running {
         let name = &node.config().node;
         if has_failed {
             let task = tasks.failure().map(|failure| failure.name);
-            error!(node_id = %name, task, "an essential task has stopped");
+            error!(
+                node_id = %name,
+                task,
+                "an essential task has stopped; this is a bug, so restart the node and report \
+                 this log"
+            );
         }
         info!(node_id = %name, "the node leaves");
         service.leave();
@@ -110,14 +115,21 @@ async fn shut_down(
         .await
         .is_err()
     {
-        error!(node_id = %node.config().node, "leaving has taken too long");
+        error!(
+            node_id = %node.config().node,
+            "leaving has taken too long; the shutdown is cut short, so check the node's CPU and \
+             disk"
+        );
     }
     let (saved, written) = tokio::join!(saved, async { Some(written?.await) });
     if matches!(written, Some(Err(_))) {
-        error!("stopping before the last events were written");
+        error!(
+            "stopping before the last events were written; the next start writes the saved usage; \
+             check the disk, standard output and the webhook"
+        );
     }
     if saved.is_err() {
-        error!("stopping before the last counters were saved");
+        error!("stopping before the last counters were saved; check the disk of data_dir");
     }
 }
 
@@ -129,7 +141,10 @@ async fn leave(node: &Node, front_ends: FrontEnds, traces: Option<Traces>) {
     // Drain before disconnecting from peers, so that the last checks still reach their owners.
     tokio::select! {
         () = front_ends.drain() => {}
-        () = drain_deadline => warn!("leaving before all clients have taken their answers"),
+        () = drain_deadline => warn!(
+            "leaving before all clients have taken their answers; look for clients that do not \
+             read their responses"
+        ),
     }
     node.depart().await;
     if let Some(traces) = traces {
@@ -151,7 +166,11 @@ async fn save_generations(node: &Node, data: Option<&Arc<DataDir>>) {
             // A write can take seconds, and this thread may be serving checks.
             let saving = spawn_blocking(move || data.keep_generation(generation));
             if let Ok(Err(error)) = saving.await {
-                error!(%error, "the generation cannot be kept: a restart may be taken for the old node");
+                error!(
+                    %error,
+                    "the generation cannot be kept: a restart may be taken for the old node; make \
+                     data_dir writable"
+                );
             }
         }
         if changes.changed().await.is_err() {

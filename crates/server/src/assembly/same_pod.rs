@@ -23,6 +23,10 @@ pub(super) async fn mark_when_active(node: Arc<Node>, data: Arc<DataDir>) {
         .await
         .is_ok();
     if is_active && let Ok(Err(error)) = spawn_blocking(move || data.set_was_active()).await {
-        warn!(%error, "cannot record that this node is active");
+        warn!(
+            %error,
+            "cannot record that this node is active; make data_dir writable, or a restart in this \
+             pod waits for dns_ttl"
+        );
     }
 }

@@ -26,7 +26,10 @@ pub(super) fn load(
     let cluster = cluster_fingerprint(&config.cluster, &config.hash_key);
     let log = Log::open(&directory, cluster, settings.max_disk_bytes).map_err(refusal)?;
     if log.has_older_segments() {
-        warn!("found older state files beside newer ones; the newer counts apply");
+        warn!(
+            "found older state files beside newer ones; the newer counts apply; to go back to a \
+             backup, remove the data directory first"
+        );
     }
     let (disk, max_bytes) = (Box::new(Disk(log)), config.max_memory_bytes);
     let mut persistence = match Log::exists(&directory) {
@@ -60,8 +63,13 @@ pub(super) fn exists(file: &NodeSettings) -> bool {
 fn read(log: &Log, visit: &mut dyn FnMut(&[u8]) -> bool) -> Result<bool, OpenError> {
     let damaged = log.replay(visit)?;
     for damage in &damaged {
-        error!(file = %damage.kept_at.display(), error = %damage.cause, salvaged_blocks = damage.salvaged,
-            "set aside a damaged state file");
+        error!(
+            file = %damage.kept_at.display(),
+            error = %damage.cause,
+            salvaged_blocks = damage.salvaged,
+            "set aside a damaged state file; its intact blocks were restored, so check the disk \
+             and then delete the file"
+        );
     }
     Ok(damaged.is_empty())
 }
@@ -107,7 +115,11 @@ impl Storage for Disk {
     fn keep(&mut self) -> io::Result<Option<PathBuf>> {
         let kept = self.0.keep()?;
         for directory in kept.deleted {
-            warn!(directory = %directory.display(), "deleted a kept copy of saved counters");
+            warn!(
+                directory = %directory.display(),
+                "deleted a kept copy of saved counters; raise max_memory_mb, so that starts stop \
+                 dropping counters"
+            );
         }
         Ok(Some(kept.directory))
     }

@@ -91,7 +91,8 @@ impl Source for CertificateSource {
             ),
             Some(Warning::Expired) => tracing::error!(
                 until_unix_seconds,
-                "this node's certificate has expired: no new connection is made with it"
+                "this node's certificate has expired: no new connection is made with it; issue a \
+                 new one now"
             ),
             None => {}
         }

@@ -60,7 +60,11 @@ fn envoy(
     service: &Arc<Service>,
 ) -> RateLimitService {
     for variable in unsupported_ratelimit_variables() {
-        warn!(variable, "ignoring a variable of envoyproxy/ratelimit");
+        warn!(
+            variable,
+            "ignoring a variable of envoyproxy/ratelimit; Tollgate has no such setting, so remove \
+             it"
+        );
     }
     let options = Options {
         charge_only_exceeded: settings.charge_refused == ChargeRefused::Exceeded,
@@ -117,7 +121,11 @@ impl EnvoySource {
         service: Arc<Service>,
     ) -> Self {
         if folder.loaded.is_empty() {
-            warn!(folder = %settings.config.display(), "the Envoy configuration folder has no files");
+            warn!(
+                folder = %settings.config.display(),
+                "the Envoy configuration folder has no files; no request of Envoy is limited, so \
+                 check envoy.config"
+            );
         }
         let mut source = Self {
             envoy: Arc::new(envoy),
@@ -150,7 +158,11 @@ impl EnvoySource {
 
     fn activate(&mut self, folder: EnvoyFolder) {
         for SkippedFile { error, .. } in folder.skipped {
-            warn!(%error, "skipping an invalid file in a subfolder of the Envoy configuration");
+            warn!(
+                %error,
+                "skipping an invalid file in a subfolder of the Envoy configuration; its limits \
+                 do not apply until you fix it"
+            );
         }
         self.loaded = folder.loaded;
         let config = folder.config;
@@ -197,7 +209,10 @@ impl Source for EnvoySource {
             }
             Err(error) => {
                 self.service.envoy_reloads.record_failure(&error);
-                error!(%error, "invalid Envoy configuration; keeping the previous one");
+                error!(
+                    %error,
+                    "invalid Envoy configuration; keeping the previous one; fix the file"
+                );
             }
         }
     }

@@ -105,7 +105,8 @@ impl TlsSource {
         {
             warn!(
                 listener = listener.name(),
-                problem, "clients will refuse a listener's certificate"
+                problem,
+                "clients will refuse a listener's certificate; replace it, or correct the clock"
             );
         }
         self.service
@@ -150,7 +151,10 @@ impl Source for TlsSource {
             }
             Err(error) => {
                 reloads.record_failure(&error);
-                error!(%error, "invalid {name} certificates; keeping the previous ones");
+                error!(
+                    %error,
+                    "invalid {name} certificates; keeping the previous ones; fix the file"
+                );
             }
         }
     }

@@ -58,7 +58,10 @@ impl TokenSource {
             (file.grant.clone(), tokens)
         }));
         for warning in &warnings {
-            warn!(warning, "a token file is unusable");
+            warn!(
+                warning,
+                "a token file is unusable; fix the file that `warning` names"
+            );
         }
         self.service
             .token_warnings

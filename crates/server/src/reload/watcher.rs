@@ -199,7 +199,10 @@ impl SharedSource {
                 error!(files, "files are not watched any more: restart the node");
             }
             TryLockError::WouldBlock => {
-                warn!(files, "files take long to load; still watching the others");
+                warn!(
+                    files,
+                    "files take long to load; still watching the others; check their file system"
+                );
             }
         }
     }

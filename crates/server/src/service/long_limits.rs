@@ -151,7 +151,11 @@ impl LongLimits {
         state.record_reload(now, old.outlines, &changes);
         drop(state);
         for change in changes.iter().filter(|it| it.loses_state) {
-            warn!(%change, "the reload discards counts or bans");
+            warn!(
+                %change,
+                "the reload discards counts or bans; undo the change to get back what has not \
+                 expired"
+            );
         }
         if has_other_quotas {
             self.save();
@@ -168,7 +172,10 @@ impl LongLimits {
         let data = data.lock();
         let list = serde_json::to_string(&self.0.lock().all()).unwrap_or_default();
         if let Err(error) = data.set_long_limits(&list) {
-            warn!(%error, "cannot save the list of limits with a long window");
+            warn!(
+                %error,
+                "cannot save the list of limits with a long window; make data_dir writable"
+            );
         }
     }
 }

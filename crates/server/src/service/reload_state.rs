@@ -103,9 +103,16 @@ impl ActivePolicies {
             ..
         } in &*rejected
         {
-            tracing::error!(%error, "the new policies are wrong: the last good ones stay in force");
+            tracing::error!(
+                %error,
+                "the new policies are wrong: the last good ones stay in force; fix the file"
+            );
             if *is_missing {
-                tracing::error!(file = %path.display(), "a rejected policy file has no last good version");
+                tracing::error!(
+                    file = %path.display(),
+                    "a rejected policy file has no last good version; its limits do not apply \
+                     until you fix it"
+                );
             }
         }
     }
@@ -137,7 +144,7 @@ fn log_warnings(settings: &Settings) {
         tracing::warn!(%warning, "policy may not work as intended");
     }
     for note in &settings.notes {
-        tracing::info!(%note, "advice on a policy");
+        tracing::info!(%note, "info about a policy");
     }
 }
 

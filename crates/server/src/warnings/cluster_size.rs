@@ -25,7 +25,10 @@ pub(crate) async fn watch<V>(
             views.has_changed()?;
             continue;
         }
-        tracing::warn!(min_members, "the cluster has too few members");
+        tracing::warn!(
+            min_members,
+            "the cluster has too few members; start the missing nodes, or lower min_members"
+        );
         set_warning(Some(format!(
             "the cluster has had fewer than {min_members} active members for over a minute; start the \
              missing nodes, or lower min_members"

@@ -220,7 +220,7 @@ fn past_the_budget_the_oldest_receipts_are_rejected_with_a_warning() {
         }
         let warnings = node.status().problems.join("\n");
         assert!(
-            warnings.contains("memory for used receipts is full"),
+            warnings.contains("memory for used decision IDs is full"),
             "{warnings}"
         );
         drop(node);

@@ -155,7 +155,8 @@ impl DiscoveryLog {
             tracing::warn!(
                 seeds = seed_names(rounds),
                 errors = errors(rounds).unwrap_or_default(),
-                "no seed answered within the join timeout: this node goes on alone"
+                "no seed answered within the join timeout: this node goes on alone; unless it is \
+                 the cluster's first node, check its seeds and that UDP passes"
             );
         }
     }
@@ -169,7 +170,8 @@ impl DiscoveryLog {
             tracing::warn!(
                 seeds = seed_names(rounds),
                 errors,
-                "this node is alone: it finds none of its seeds"
+                "this node is alone: it finds none of its seeds; it counts independently, so \
+                 check its seeds and that UDP passes"
             );
         }
     }
@@ -183,7 +185,8 @@ impl DiscoveryLog {
                 reason = %error,
                 refusing = rounds.attempts.refusals().count(),
                 compare = error.settings_to_compare(),
-                "this node is refused by its seeds and stays out of the cluster"
+                "this node is refused by its seeds and stays out of the cluster; correct what \
+                 `compare` names, and restart it"
             );
         }
     }

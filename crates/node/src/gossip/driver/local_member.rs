@@ -296,7 +296,8 @@ impl LocalMember {
             node_id = %own.node,
             generation = own.generation,
             why,
-            "this node comes back under a new identity"
+            "this node comes back under a new identity; peers may have declared it down, so check \
+             its CPU and network"
         );
         let known_addresses = self.known_addresses();
         let up_addresses = self.swim.up_peers().map(|it| it.address()).collect();
@@ -366,7 +367,8 @@ impl LocalMember {
                 own_boot = format_args!("{:016x}", own.boot.0),
                 other = %other.address(),
                 other_boot = format_args!("{:016x}", other.boot.0),
-                "another process uses this node's id"
+                "another process uses this node's id; stop one of them or give it another id, and \
+                 delete node_id in a copied data directory"
             );
         }
     }

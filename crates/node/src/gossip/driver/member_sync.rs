@@ -76,7 +76,8 @@ impl MemberSync {
         if self.logged_mismatches.insert(source.node.clone()) {
             tracing::warn!(
                 node_id = %source.node,
-                "refused a node with other cluster settings (name, slots or hash key)"
+                "refused a node with other cluster settings (name, slots or hash key); give all \
+                 nodes the same cluster.toml and hash.key"
             );
         }
         let reason = "other cluster settings (name, slots or hash key)";

@@ -70,7 +70,12 @@ fn authentic_header(source: &ConnectionRef, mut packet: &[u8]) -> Option<Header<
     let header = match GossipCodec.decode_header(&mut packet) {
         Ok(header) => header,
         Err(error) => {
-            tracing::warn!(node_id = %source.node, %error, "refused a gossip packet: it is malformed");
+            tracing::warn!(
+                node_id = %source.node,
+                %error,
+                "refused a gossip packet: it is malformed; compare the two nodes' versions and \
+                 cluster.toml"
+            );
             return None;
         }
     };
@@ -79,7 +84,8 @@ fn authentic_header(source: &ConnectionRef, mut packet: &[u8]) -> Option<Header<
         tracing::warn!(
             node_id = %source.node,
             claimed = %sender.node,
-            "refused a gossip packet: its sender does not match the certificate"
+            "refused a gossip packet: its sender does not match the certificate; check that \
+             node's id and certificate"
         );
         return None;
     }

@@ -262,7 +262,11 @@ impl Peer {
             tracing::debug!(node_id = %node, %error, "cannot reach a member");
         } else {
             self.has_warned = true;
-            tracing::warn!(node_id = %node, %error, "a member takes no gossip from this node");
+            tracing::warn!(
+                node_id = %node,
+                %error,
+                "a member takes no gossip from this node; that member's log gives the reason"
+            );
         }
     }
 }

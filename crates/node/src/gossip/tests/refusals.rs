@@ -81,7 +81,7 @@ fn a_node_with_another_ca_is_refused() {
         assert_warned_once(&["refused a connection", &remote]);
         let seed = format!("address={}", n1.address);
         assert_warned_once(&["a seed does not take this node in", &seed]);
-        assert_stays_out(&alien, &n1, &["the authority"]).await;
+        assert_stays_out(&alien, &n1, &["the CA"]).await;
         assert_eq!(before, [snapshot(&n1), snapshot(&n2)]);
     });
 }
