@@ -93,7 +93,7 @@ fn an_https_webhook_needs_no_ca_store() {
 #[test]
 #[ignore = "needs rsync"]
 fn the_guides_billing_procedure_gives_the_invoice_once_it_is_final() {
-    let guide = include_str!("../../../docs/guide/billing.md");
+    let guide = include_str!("../../../docs/guide/metering.md");
     let section = guide
         .split("\n## ")
         .find(|text| text.starts_with("Report usage"))

@@ -12,7 +12,7 @@ use crate::{
     protocols::client::connect,
 };
 
-const MANUAL: &str = include_str!("../../../../docs/guide/llm-gateway.md");
+const MANUAL: &str = include_str!("../../../../docs/guide/reservations.md");
 const SUMMED: &str = "
 [[limit]]
 policy = 'llm'
@@ -32,9 +32,10 @@ window = '1m'
 cost = 'input+output'
 ";
 
-/// The text that follows each `start` in the guide to LLM gateways, up to `end`.
+/// The text that follows each `start` in the guide's section on LLM gateways, up to `end`.
 fn excerpts(start: &str, end: &str) -> Vec<&'static str> {
-    let rests = MANUAL.split(start).skip(1);
+    let (_, section) = MANUAL.split_once("## Limit an LLM gateway").unwrap();
+    let rests = section.split(start).skip(1);
     rests.map(|rest| rest.split_once(end).unwrap().0).collect()
 }
 
