@@ -47,7 +47,7 @@ def install(release: Release) -> Problems:
 
 
 def first_start(release: Release, replicas: int) -> Problems:
-    """The marks of a first install end by a roll call, long before a silent seed would expire."""
+    """A first install stops being degraded once ownership is confirmed, long before an unreachable seed would expire."""
 
     def marked() -> str | None:
         checks = [release.check(pod, f"first-{number}", True) for pod in release.ready() for number in range(20)]
