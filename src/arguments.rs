@@ -1,6 +1,7 @@
 //! The command line.
 
 mod connection;
+mod details;
 mod events;
 mod help;
 mod logs;
@@ -57,6 +58,7 @@ impl CommandLine {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Action {
     /// Run a local cluster for development
+    #[command(after_help = details::DEV)]
     Dev(DevArguments),
     /// Run one node
     Node(NodeArguments),
@@ -65,11 +67,16 @@ pub(crate) enum Action {
     /// Send one check; exit with 0 if admitted, 1 if refused, 2 on error
     Check(CheckArguments),
     /// Send logged requests to a running cluster and report what it refuses
+    #[command(after_help = details::REPLAY)]
     Replay(ReplayArguments),
     /// Evaluate a policy file against logs, without a cluster
     Backtest(BacktestArguments),
     /// Show the cluster's members and warnings
+    #[command(after_help = details::STATUS)]
     Status(StatusArguments),
+    /// Wait until a node is ready and its cluster is stable
+    #[command(after_help = details::WAIT)]
+    Wait(WaitArguments),
     /// Show live cluster traffic and the busiest keys
     Top(TopArguments),
     /// Show a customer's usage, or reset a counter
@@ -78,7 +85,8 @@ pub(crate) enum Action {
     /// Raise, lower or block one customer on all nodes
     #[command(subcommand)]
     Overrides(OverridesCommand),
-    /// Show or set the cluster's kill and shadow switches
+    /// Show or set the cluster's bypass and shadow switches
+    #[command(after_help = details::SWITCH)]
     Switch(SwitchArguments),
     /// Manage the cluster's membership
     #[command(subcommand)]
@@ -86,6 +94,7 @@ pub(crate) enum Action {
     /// Probe a node; exit with 0 if it is ready, 1 otherwise
     Health(HealthArguments),
     /// Load-test a running cluster, or test its counts under a fault
+    #[command(after_help = details::BENCH)]
     Bench(BenchArguments),
     /// Create a cluster's CA and issue certificates
     #[command(subcommand)]
@@ -94,6 +103,7 @@ pub(crate) enum Action {
     #[command(subcommand)]
     Policies(PoliciesCommand),
     /// Print a shell completion script
+    #[command(after_help = details::COMPLETIONS)]
     Completions {
         /// The shell
         shell: clap_complete::Shell,
@@ -101,13 +111,15 @@ pub(crate) enum Action {
     /// Show the cluster's recent thresholds, bans and changes
     Events(EventsArguments),
     /// Print checks as they arrive, or test that a site's requests are limited
+    #[command(after_help = details::TAP)]
     Tap(TapArguments),
     /// Sum each key's usage from the nodes' event files
     Usage(UsageArguments),
     /// Report the responses in a live access log, for limits with `statuses`
-    #[command(after_help = "Example: tail -F access.log | tollgate follow --policy api")]
+    #[command(after_help = details::FOLLOW)]
     Follow(FollowArguments),
     /// List the banned keys, and how to lift each ban
+    #[command(after_help = details::BANS)]
     Bans(EventsArguments),
 }
 
@@ -240,7 +252,10 @@ pub(crate) struct StatusArguments {
     /// Print the node's JSON instead of a table
     #[arg(long)]
     pub(crate) json: bool,
-    /// Exit with 1 if the cluster has a warning, other than advice about what no caller has done yet
+    /// Also show each member's share of the keys, fingerprints, replication lag and round trip
+    #[arg(long, conflicts_with = "json")]
+    pub(crate) wide: bool,
+    /// Exit with 1 if the cluster has a warning; info lines do not count
     #[arg(long)]
     pub(crate) strict: bool,
     /// Exit with 1 unless every member runs exactly the policies of this file or folder
@@ -249,6 +264,21 @@ pub(crate) struct StatusArguments {
     /// Retry for this long until the node responds, and --expect and --strict hold
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) wait: Option<Duration>,
+}
+
+/// Arguments of `tollgate wait`.
+#[derive(Debug, Args)]
+#[command(mut_arg("to", |flag| flag.help(ONE_NODE)))]
+#[command(mut_arg("token_file", |flag| flag.help(READ_TOKEN)))]
+pub(crate) struct WaitArguments {
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArguments,
+    /// Also wait until the cluster has at least this many active nodes
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    pub(crate) nodes: Option<u16>,
+    /// How long to wait
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse_duration)]
+    pub(crate) timeout: Duration,
 }
 
 /// Arguments of `tollgate top`.
@@ -298,7 +328,7 @@ pub(crate) struct HealthArguments {
 /// Subcommands of `tollgate certs`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertsCommand {
-    /// Create a cluster's certificate authority (CA), hash key and cluster.toml
+    /// Create a cluster's CA, hash key and cluster.toml
     Init(CertsInitArguments),
     /// Issue node certificates or a client certificate
     Issue(CertsIssueArguments),

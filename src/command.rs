@@ -23,6 +23,7 @@ mod suggest;
 mod tap;
 mod top;
 mod usage;
+mod wait;
 
 use std::{io, process::ExitCode};
 
@@ -41,7 +42,7 @@ use crate::{
 pub enum Exit {
     /// 0: the command succeeded, the check was admitted or the node is ready.
     Done,
-    /// 1: the check was refused, a backtest failed, the node is not ready or `status` found a problem.
+    /// 1: the check was refused, a backtest failed, the node is not ready, `wait` timed out or `status` found a problem.
     Refused,
     /// 2: the arguments or the configuration are invalid, or a check got no decision.
     Usage,
@@ -129,6 +130,7 @@ pub fn execute(line: CommandLine) -> Result<Exit, Failure> {
         Action::Backtest(arguments) => backtest::run(&arguments),
         Action::Bench(arguments) => on_runtime(bench::run(arguments)),
         Action::Status(arguments) => on_runtime(status::run(arguments)),
+        Action::Wait(arguments) => on_runtime(wait::run(arguments)),
         Action::Top(arguments) => on_runtime(top::run(arguments)),
         Action::Health(arguments) => on_runtime(status::health(arguments)),
         Action::Certs(CertsCommand::Init(arguments)) => certs::init(&arguments),

@@ -2,12 +2,14 @@
 
 use clap::Command;
 
+use super::details::PROGRAM;
+
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Run nodes", &["dev", "node"]),
     ("Try limits", &["check", "policies", "backtest", "replay"]),
     (
         "Watch a cluster",
-        &["status", "top", "tap", "events", "bans", "health"],
+        &["status", "top", "tap", "events", "bans", "health", "wait"],
     ),
     (
         "Change a cluster",
@@ -39,7 +41,7 @@ pub(super) fn group_commands(parser: Command) -> Command {
         format!("{header}{heading}:{header:#}\n{rows}")
     });
     let template = format!(
-        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{}\n{header}Options:{header:#}\n{{options}}\n\n{START}",
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{}\n{header}Options:{header:#}\n{{options}}\n\n{PROGRAM}\n\n{START}",
         groups.join("\n")
     );
     parser.help_template(template)

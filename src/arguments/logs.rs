@@ -14,6 +14,9 @@ use tollgate_logs::{
 use super::{CHECK_TOKEN, ConnectionArguments, DEFAULT_URL, ONE_NODE, TlsArguments, node_url};
 use crate::http_client::NodeUrl;
 
+/// The heading of the shared options in the help.
+const LOG_FORMAT: &str = "Log format";
+
 /// Arguments of `tollgate replay`.
 #[derive(Debug, Args)]
 pub(crate) struct ReplayArguments {
@@ -167,9 +170,11 @@ impl SuggestArguments {
 #[derive(Debug, Args)]
 struct LogMapping {
     /// Log format [default: detected for each file]
+    #[arg(help_heading = LOG_FORMAT)]
     #[arg(long)]
     format: Option<Form>,
     /// Layout of any other text log, in the syntax of nginx's `log_format`
+    #[arg(help_heading = LOG_FORMAT)]
     #[arg(
         long,
         value_name = "FORMAT",
@@ -178,15 +183,19 @@ struct LogMapping {
     )]
     log_format: Option<String>,
     /// Read an attribute from another field, such as ip=peer.address (repeatable)
+    #[arg(help_heading = LOG_FORMAT)]
     #[arg(long = "field", value_name = "ATTRIBUTE=FIELD", value_parser = rename)]
     renames: Vec<(String, String)>,
     /// Take the client address from this logged header, overriding the policy file
+    #[arg(help_heading = LOG_FORMAT)]
     #[arg(long, value_name = "HEADER")]
     client_ip_header: Option<String>,
     /// Addresses or networks of your proxies; the client is the last forwarded address outside them
+    #[arg(help_heading = LOG_FORMAT)]
     #[arg(long, value_name = "CIDR[,CIDR..]", value_delimiter = ',', value_parser = network)]
     trusted_proxies: Vec<IpNet>,
     /// Use logged values without normalising them, for a log of /v1/check attributes
+    #[arg(help_heading = LOG_FORMAT)]
     #[arg(long, conflicts_with_all = ["client_ip_header", "trusted_proxies"])]
     as_given: bool,
 }
@@ -210,9 +219,11 @@ impl LogMapping {
 #[derive(Debug, Args)]
 struct LogTime {
     /// Field that holds the request time [default: time, timestamp, ts or a similar name]
+    #[arg(help_heading = LOG_FORMAT)]
     #[arg(long, value_name = "FIELD")]
     time: Option<String>,
     /// Time format: s, ms, us, ns, spreadsheet or a strftime pattern [default: detected]
+    #[arg(help_heading = LOG_FORMAT)]
     #[arg(long, value_name = "FORMAT")]
     time_format: Option<TimeFormat>,
 }

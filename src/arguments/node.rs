@@ -10,10 +10,7 @@ use tollgate_node::Seed;
 
 /// Arguments of `tollgate node`.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Each flag has an environment variable, such as TOLLGATE_DATA_DIR for --data-dir \
-(TOLLGATE_QUIC_ADVERTISE for --advertise).\nFlags override variables, which override node.toml."
-)]
+#[command(after_help = super::details::NODE)]
 pub(crate) struct NodeArguments {
     /// Policy file or folder; with no other flag, run a single node on loopback
     #[arg(long, value_name = "PATH")]

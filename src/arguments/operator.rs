@@ -3,16 +3,13 @@
 use clap::{Args, Subcommand, ValueEnum, builder::ArgPredicate};
 use tollgate_limit::{DEFAULT_POLICY, NodeId};
 
-use super::{ConnectionArguments, pair};
+use super::{ConnectionArguments, details, pair};
 
 /// Subcommands of `tollgate keys`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeysCommand {
     /// Show a customer's usage of all limits, or of one, without charging it
-    #[command(
-        after_help = "Give the attribute that selects a tier too, such as plan=pro. Without it, each tier \
-        gets a row."
-    )]
+    #[command(after_help = details::KEYS_SHOW)]
     Show(KeysShowArguments),
     /// Reset one key's counter and lift its ban or pause
     Reset(KeyArguments),
@@ -31,16 +28,13 @@ pub(crate) struct KeysShowArguments {
 #[derive(Debug, Subcommand)]
 pub(crate) enum MembersCommand {
     /// Stop waiting for a node that is gone for good, so that the others regain a majority
-    #[command(
-        after_help = "Make sure that the node has stopped. If it is only cut off, both sides \
-        of the partition will admit the whole limit without marking their responses."
-    )]
+    #[command(after_help = details::FORGET)]
     Forget(ForgetArguments),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ForgetArguments {
-    /// The node's id or address, or a silent seed's host or address, as a warning of `tollgate status` names it
+    /// The node's id or address, or an unreachable seed's host or address, as a warning of `tollgate status` names it
     #[arg(value_parser = member_name)]
     pub(crate) id: NodeId,
     #[command(flatten)]
@@ -96,7 +90,7 @@ pub(crate) struct SwitchArguments {
 /// A cluster-wide switch.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum SwitchName {
-    /// Admit every request without counting it
+    /// The bypass: admit every request without counting it
     Kill,
     /// Count every request, but refuse none
     Shadow,

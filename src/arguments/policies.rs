@@ -7,7 +7,7 @@ use std::{ffi::OsStr, path::PathBuf};
 
 use clap::{ArgMatches, Args, Command, Error, FromArgMatches, Subcommand, error::ErrorKind};
 
-use super::{ConnectionArguments, SuggestArguments, pair};
+use super::{ConnectionArguments, SuggestArguments, details, pair};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PoliciesCommand {
@@ -21,7 +21,7 @@ pub(crate) enum PoliciesCommand {
 
 /// Say what an edit changes in each limit; exit with 1 if a quota or ban would be lost
 #[derive(Debug, Args)]
-#[command(allow_missing_positional = true)]
+#[command(allow_missing_positional = true, after_help = details::POLICIES_DIFF)]
 pub(crate) struct PoliciesDiffArguments {
     /// The policy file or folder before the edit [default: what the node in --to runs]
     #[arg(conflicts_with_all = ["to", "token_file"])]

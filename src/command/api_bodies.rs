@@ -86,11 +86,11 @@ pub(super) fn warning_lines(list: &ClusterWarnings) -> Vec<String> {
         .collect()
 }
 
-/// One line for each piece of advice, escaped for a terminal.
+/// One line for each info-level message, escaped for a terminal.
 pub(super) fn advice_lines(list: &ClusterWarnings) -> Vec<String> {
     let advice = list.advice.iter();
     advice
-        .map(|finding| format!("advice: {}", replace_unprintable(&finding.message)))
+        .map(|finding| format!("info: {}", replace_unprintable(&finding.message)))
         .collect()
 }
 
@@ -120,12 +120,15 @@ pub(super) fn handoff_lines(ClusterBody { this, handoff, .. }: &ClusterBody) -> 
     } = *handoff;
     let mut lines = Vec::new();
     if slots_in > 0 || slots_out > 0 {
-        lines.push(format!(
-            "slots are moving: {slots_in} on their way to {this}, {slots_out} away from it"
-        ));
+        let direction = match (slots_in, slots_out) {
+            (_, 0) => "to",
+            (0, _) => "from",
+            _ => "to and from",
+        };
+        lines.push(format!("counters are being handed off {direction} {this}"));
     }
     if !warm {
-        lines.push(format!("{this} still copies the counts of its slots"));
+        lines.push(format!("{this} is copying the counters that it will own"));
     }
     lines
 }
@@ -171,13 +174,13 @@ pub(super) mod tests {
         assert_eq!(
             notices(7, 0, false),
             [
-                "slots are moving: 7 on their way to n1, 0 away from it",
-                "n1 still copies the counts of its slots"
+                "counters are being handed off to n1",
+                "n1 is copying the counters that it will own"
             ]
         );
         assert_eq!(
             notices(0, 9, true),
-            ["slots are moving: 0 on their way to n1, 9 away from it"]
+            ["counters are being handed off from n1"]
         );
     }
 }

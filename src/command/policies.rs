@@ -82,7 +82,7 @@ fn describe(file: &PolicyFile, arguments: &PoliciesCheckArguments) -> Result<(),
                 && let Some(effect) = limit.effect_of_ambiguity(&attributes)
             {
                 output::note(format_args!(
-                    "note: {name}/{}: the path is ambiguous, so {effect}; servers differ in how they read %2F, .. and ;",
+                    "info: {name}/{}: the path is ambiguous, so {effect}; servers differ in how they read %2F, .. and ;",
                     limit.name()
                 ));
             }
@@ -94,15 +94,15 @@ fn describe(file: &PolicyFile, arguments: &PoliciesCheckArguments) -> Result<(),
     Ok(())
 }
 
-/// Writes advice on limits that may well work as intended to standard error.
+/// Writes info-level messages on limits that may well work as intended to standard error.
 fn print_notes(file: &PolicyFile) {
     for note in &file.settings.notes {
-        output::note(format_args!("note: {note}"));
+        output::note(format_args!("info: {note}"));
     }
     for limit in file.policies.iter().flat_map(|(_, policy)| policy.limits()) {
         if limit.is_metered() && limit.fair_share().is_some() && !limit.meters_tenants() {
             output::note(format_args!(
-                "note: {}/{} reports the usage of all its tenants together; to bill each, write meter_tenants = true",
+                "info: {}/{} reports the usage of all its tenants together; to bill each, write meter_tenants = true",
                 limit.policy(),
                 limit.name()
             ));
@@ -157,7 +157,7 @@ fn normalized<'a>(policy: &'a Policy, fields: &'a [(String, String)]) -> Attribu
         let forwarded = client.clone().filter(|_| field == "ip");
         values(field).into_iter().chain(forwarded.map(Cow::Owned))
     });
-    // Unlike a proxied request, the command line is reported as faulty for an invalid cost.
+    // Unlike a proxied request, the command line is reported as invalid for an invalid cost.
     let mut attributes = Attributes::new();
     for (name, value) in extracted.into_pairs() {
         if attributes.insert(name.clone(), value.clone()).is_err() {

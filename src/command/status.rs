@@ -2,7 +2,7 @@
 
 mod expectation;
 
-use std::{io::IsTerminal as _, time::Duration};
+use std::{iter, time::Duration};
 
 use http::StatusCode;
 use serde::de::DeserializeOwned;
@@ -26,8 +26,8 @@ use crate::{
     output,
 };
 
-/// The pause between the attempts of `--wait`. Each one queries every member.
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause between the attempts of `--wait` and of `tollgate wait`. Each one queries every member.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
     let target = Target::new(&arguments.connection)?;
@@ -51,7 +51,7 @@ pub(super) async fn run(arguments: StatusArguments) -> Result<Exit, Failure> {
     };
     match arguments.json {
         true => output::line(with_warnings(&status.json, &status.list))?,
-        false => print(&status)?,
+        false => print(&status, arguments.wide)?,
     }
     if let Some(path) = arguments.expect.as_ref().map(|it| it.display()) {
         output::note(match status.differences.is_empty() {
@@ -114,7 +114,7 @@ impl Status {
 }
 
 /// Sorts by id, with a final number compared by value: n2 comes before n10.
-fn sort_members(members: &mut [MemberBody]) {
+pub(super) fn sort_members(members: &mut [MemberBody]) {
     members.sort_by_cached_key(|MemberBody { id, .. }| {
         let stem = id.trim_end_matches(|it: char| it.is_ascii_digit());
         (stem.to_owned(), id.len(), id.clone())
@@ -149,21 +149,22 @@ fn with_warnings(object: &str, list: &ClusterWarnings) -> String {
     }
 }
 
-fn print(status: &Status) -> Result<(), Failure> {
+fn print(status: &Status, is_wide: bool) -> Result<(), Failure> {
     let Status {
         cluster,
         warnings,
         list,
         ..
     } = status;
-    output::line(format_args!(
-        "as {} sees it: {} active, placement {}, policies {}",
-        cluster.this,
-        cluster.active(),
-        cluster.placement,
-        cluster.policies
-    ))?;
-    output::line(members(cluster, std::io::stdout().is_terminal()))?;
+    let summary = format!("as {} sees it: {} active", cluster.this, cluster.active());
+    output::line(match is_wide {
+        true => format!(
+            "{summary}, placement {}, policies {}",
+            cluster.placement, cluster.policies
+        ),
+        false => summary,
+    })?;
+    output::line(members(cluster, is_wide))?;
     if let Some(persistence) = &cluster.persistence {
         output::line(format_args!("\n{}", last_write(persistence)))?;
     }
@@ -189,64 +190,57 @@ fn last_write(persistence: &PersistenceBody) -> String {
     format!("counters last saved {seconds:.1} s ago, {mebibytes} MiB on disk")
 }
 
-/// A terminal gets the columns of fingerprints only if a member's differ from those in the first line. Scripts count
-/// columns, so other outputs always have them.
-fn members(cluster: &ClusterBody, is_terminal: bool) -> Table {
-    let differs = |member: &MemberBody| {
-        let is_other =
-            |theirs: &Option<String>, own| theirs.as_ref().is_some_and(|theirs| theirs != own);
-        is_other(&member.placement, &cluster.placement)
-            || is_other(&member.policies, &cluster.policies)
-    };
-    let fingerprints = if !is_terminal || cluster.members.iter().any(differs) {
-        2
-    } else {
-        0
-    };
+/// The table's columns, and whether each appears only with `--wide`.
+const COLUMNS: [(&str, bool); 13] = [
+    ("node", false),
+    ("phase", false),
+    ("reachable", false),
+    ("slots", true),
+    ("weight", true),
+    ("peer", false),
+    ("http", false),
+    ("placement", true),
+    ("policies", true),
+    ("lag", true),
+    ("rtt", true),
+    ("version", false),
+    ("zone", false),
+];
+
+fn members(cluster: &ClusterBody, is_wide: bool) -> Table {
+    let headings = COLUMNS.map(|(heading, _)| heading.to_owned());
     let mut table = Table::default();
-    let headings = [
-        "node",
-        "phase",
-        "reachable",
-        "slots",
-        "weight",
-        "peer",
-        "http",
-    ]
-    .into_iter();
-    let headings = headings.chain(["placement", "policies"].into_iter().take(fingerprints));
-    table.row(headings.chain(["lag", "rtt", "version", "zone"]));
-    for member in &cluster.members {
-        let mut row = vec![
-            member.id.clone(),
-            member.phase.as_str().to_owned(),
-            if member.reachable { "yes" } else { "no" }.to_owned(),
-            member.slots.to_string(),
-            member.weight.to_string(),
-            member.peer.to_string(),
-            // An embedded node may have no HTTP listener.
-            match member.api.port() {
-                0 => "-".to_owned(),
-                _ => member.api.to_string(),
-            },
-        ];
-        let reported = [&member.placement, &member.policies]
-            .into_iter()
-            .take(fingerprints);
-        row.extend(
-            reported.map(|fingerprint| fingerprint.as_deref().unwrap_or("unknown").to_owned()),
-        );
-        row.extend([
-            lag(member.replication_lag_ms),
-            member
-                .round_trip_ms
-                .map_or_else(|| "-".to_owned(), |millis| format!("{millis:.1}ms")),
-            replace_unprintable(member.version.as_deref().unwrap_or("unknown")),
-            replace_unprintable(member.zone.as_deref().unwrap_or("-")),
-        ]);
-        table.row(row);
+    for row in iter::once(headings).chain(cluster.members.iter().map(cells)) {
+        let columns = row.into_iter().zip(COLUMNS);
+        let shown = columns.filter(|(_, (_, needs_wide))| is_wide || !needs_wide);
+        table.row(shown.map(|(cell, _)| cell));
     }
     table
+}
+
+fn cells(member: &MemberBody) -> [String; COLUMNS.len()] {
+    let or_unknown = |text: Option<&str>| replace_unprintable(text.unwrap_or("unknown"));
+    [
+        member.id.clone(),
+        member.phase.as_str().to_owned(),
+        if member.reachable { "yes" } else { "no" }.to_owned(),
+        member.slots.to_string(),
+        member.weight.to_string(),
+        member.peer.to_string(),
+        // An embedded node may have no HTTP listener.
+        match member.api.port() {
+            0 => "-".to_owned(),
+            _ => member.api.to_string(),
+        },
+        or_unknown(member.placement.as_deref()),
+        or_unknown(member.policies.as_deref()),
+        lag(member.replication_lag_ms),
+        member
+            .round_trip_ms
+            .map_or_else(|| "-".to_owned(), |millis| format!("{millis:.1}ms")),
+        or_unknown(member.version.as_deref()),
+        replace_unprintable(member.zone.as_deref().unwrap_or("-")),
+    ]
 }
 
 /// Formats the age of the oldest change that has not been replicated to a member.
@@ -288,14 +282,20 @@ mod tests {
     }
 
     #[test]
-    fn a_terminal_gets_fingerprints_only_if_they_differ() {
-        for (policies, is_terminal, has_columns) in
-            [("a", true, false), ("b", true, true), ("a", false, true)]
-        {
-            let mut cluster = cluster(&["n2"], 1);
-            cluster.members[0].policies = Some(policies.to_owned());
-            let table = super::members(&cluster, is_terminal).to_string();
-            assert_eq!(table.contains("placement"), has_columns, "{table}");
-        }
+    fn only_the_wide_table_has_slots_and_fingerprints() {
+        let words = |is_wide| {
+            let table = super::members(&cluster(&["n2"], 7), is_wide).to_string();
+            Vec::from_iter(table.split_whitespace()).join(" ")
+        };
+        assert_eq!(
+            words(false),
+            "node phase reachable peer http version zone \
+             n2 active yes 127.0.0.1:1 127.0.0.1:2 unknown -"
+        );
+        assert_eq!(
+            words(true),
+            "node phase reachable slots weight peer http placement policies lag rtt version zone \
+             n2 active yes 7 1 127.0.0.1:1 127.0.0.1:2 p a - - unknown -"
+        );
     }
 }

@@ -152,7 +152,7 @@ fn details(check: &TappedCheck) -> Vec<String> {
     let mut details = Vec::from_iter(check.error.clone());
     details.extend(check.limits.iter().map(|limit| match limit.applies {
         true => format!("{}: {}", limit.name, limit.summary),
-        false => format!("{}: does not apply: {}", limit.name, limit.summary),
+        false => format!("{}: skipped: {}", limit.name, limit.summary),
     }));
     if !check.unused_attributes.is_empty() {
         details.push(format!(

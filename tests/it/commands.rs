@@ -5,3 +5,4 @@ mod command_line;
 mod configuration;
 mod dev;
 mod setup;
+mod wait;

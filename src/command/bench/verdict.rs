@@ -48,7 +48,7 @@ const MAX_IN_FLIGHT: usize = 512;
 const HEALTH_POLLS: u32 = 20;
 const SECOND: u64 = 1_000_000_000;
 const SWITCHED: &str =
-    "the kill switch, the shadow switch or an override decided checks; see `tollgate status`";
+    "the bypass, the shadow switch or an override decided checks; see `tollgate status`";
 const NOT_JOINED: &str =
     "the nodes may not have joined one cluster, so compare `tollgate status` on each";
 const OVER_COUNTED: &str =
@@ -305,7 +305,7 @@ impl Load<'_> {
             if let keys @ 1.. = limit.keys_over_bound {
                 let cause = if is_switched { SWITCHED } else { NOT_JOINED };
                 problems.push(format!(
-                    "{keys} keys of limit {name} were admitted unmarked beyond their bound; {cause}"
+                    "{keys} keys of limit {name} were admitted beyond their bound without the flag `degraded`; {cause}"
                 ));
             }
             if let keys @ 1.. = limit.keys_over_shortfall_bound {
@@ -418,7 +418,7 @@ struct Report {
     checks: u64,
     failed: u64,
     slowest_ms: u64,
-    /// Whether a check was repeated, decided without its owner or marked.
+    /// Whether a check was repeated, decided without its owner or flagged `degraded`.
     saw_fault: bool,
     limits: Vec<LimitVerdict>,
     seconds: Vec<Second>,
@@ -432,7 +432,7 @@ impl fmt::Display for Report {
             "exact",
             "admitted",
             "degraded",
-            "unmarked excess",
+            "excess",
             "bound",
             "shortfall",
             "bound",

@@ -18,7 +18,7 @@ pub(super) enum NotReady {
     /// A node's URL is invalid, which is a bug.
     #[error("invalid node URL {0}")]
     Url(String),
-    #[error("the nodes did not agree on a placement within {} s", READY_TIMEOUT.as_secs())]
+    #[error("the nodes did not form a cluster within {} s", READY_TIMEOUT.as_secs())]
     Timeout,
 }
 

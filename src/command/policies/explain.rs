@@ -126,8 +126,8 @@ impl fmt::Display for Explanation {
             Self::Exempts => {
                 f.write_str("applies: unlimited, exempt from every limit of this policy")
             }
-            Self::Skipped { reason } => write!(f, "passed by: {reason}"),
-            Self::Invalid { reason } => write!(f, "refuses the check as faulty: {reason}"),
+            Self::Skipped { reason } => write!(f, "skipped: {reason}"),
+            Self::Invalid { reason } => write!(f, "rejects the check as invalid: {reason}"),
         }
     }
 }

@@ -73,14 +73,7 @@ impl Frame {
 
 fn members(cluster: &ClusterBody, traffic: &ClusterTrafficBody) -> Table {
     let mut table = Table::default();
-    table.row([
-        "node",
-        "phase",
-        "reachable",
-        "slots",
-        "checks/s",
-        "refused/s",
-    ]);
+    table.row(["node", "phase", "reachable", "checks/s", "refused/s"]);
     for member in &cluster.members {
         let own = traffic.members.iter().find(|it| it.id == member.id);
         let rate = |of: fn(RatesBody) -> f64| {
@@ -90,7 +83,6 @@ fn members(cluster: &ClusterBody, traffic: &ClusterTrafficBody) -> Table {
             member.id.clone(),
             member.phase.as_str().to_owned(),
             if member.reachable { "yes" } else { "no" }.to_owned(),
-            member.slots.to_string(),
             rate(RatesBody::checks),
             rate(|it| it.refused),
         ]);
@@ -224,8 +216,8 @@ mod tests {
             .map(|line| line.split_whitespace().collect())
             .collect();
         for row in [
-            &["n1", "active", "yes", "32768", "120", "20"][..],
-            &["n2", "active", "yes", "32768", "-", "-"],
+            &["n1", "active", "yes", "120", "20"][..],
+            &["n2", "active", "yes", "-", "-"],
             &["per-ip", "api", "100", "20", "0.0"],
             &["ip=\\u{1b}[2J", "per-ip", "api", "40", "10"],
         ] {

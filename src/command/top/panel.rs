@@ -163,12 +163,11 @@ impl Panel {
                     true => Cell::new(member.phase.as_str()),
                     false => Cell::new("unreachable").alert_if(true),
                 },
-                Cell::new(&grouped(member.slots as u64)),
                 rate(RatesBody::checks),
                 rate(|it| it.refused),
             ]
         });
-        let headings = ["member", "state", "slots", "checks/s", "refused/s"];
+        let headings = ["member", "state", "checks/s", "refused/s"];
         Self::new(&headings, 2, rows, "no members")
     }
 

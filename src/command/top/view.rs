@@ -369,7 +369,7 @@ mod tests {
                 "user=\\u{202e}1",
                 "… p80/per-ip 4 999 10m ago",
                 "api/per-key 0.0 0.0 0 100.0 %\np80/per-ip 100 20 80 -",
-                "n1 active 5 461",
+                "n1 active - -",
                 "[q]uit",
                 "[p]eriod 5m",
             ],

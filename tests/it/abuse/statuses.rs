@@ -451,8 +451,8 @@ mod upgrade {
             assert_eq!(call(node, &ip, "GET /", None).body["reason"], "banned");
         }
         assert!(
-            command(&dev, "status").contains("policies"),
-            "the older members have rejected the file"
+            !command(&dev, "status").contains("are not in force"),
+            "the older members must accept the file"
         );
     }
 }

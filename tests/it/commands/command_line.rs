@@ -256,8 +256,8 @@ fn policies_check_explains_how_each_limit_applies() {
          shadow: never refuses, counts failures; cost: from the check (default 1); counter: user=u",
         "api/open: applies: 3 at once, concurrency, each for 30s at most, only for acquire, \
          fallback: deny; cost: from the check (default 1); counter: user=u",
-        "api/staff: passed by: plan=free does not match",
-        "api/partners: passed by: partner is absent, so it does not match",
+        "api/staff: skipped: plan=free does not match",
+        "api/partners: skipped: partner is absent, so it does not match",
     ] {
         assert!(
             message.contains(&format!("{line}\n")),
@@ -269,10 +269,10 @@ fn policies_check_explains_how_each_limit_applies() {
         &["plan=pro", "priority=1", "tokens=0", "ip=192.0.2.1:80"],
     );
     for line in [
-        "api/tiers: passed by: its tier is unlimited",
+        "api/tiers: skipped: its tier is unlimited",
         "cost: 0: admitted, not counted; counter: one for all",
-        "api/bad-logins: refuses the check as faulty: limit `bad-logins` requires attribute `user`",
-        "api/open: passed by: key attribute user is absent",
+        "api/bad-logins: rejects the check as invalid: limit `bad-logins` requires attribute `user`",
+        "api/open: skipped: key attribute user is absent",
     ] {
         assert!(
             message.contains(&format!("{line}\n")),
@@ -286,7 +286,7 @@ fn policies_check_explains_how_each_limit_applies() {
     for line in [
         "api/tiers: applies: 30 per 1m, sliding-window, 10 slices; cost: from the check (default 1); \
          counter: ip=192.0.2.1",
-        "api/tokens: refuses the check as faulty: limit `tokens` takes its cost from attribute `tokens`, \
+        "api/tokens: rejects the check as invalid: limit `tokens` takes its cost from attribute `tokens`, \
          which is not a whole number from 0 to 2^53",
     ] {
         assert!(
@@ -297,7 +297,7 @@ fn policies_check_explains_how_each_limit_applies() {
     let message = policies_check(&file, &["plan=staff", "user=u"]);
     for line in [
         "api/staff: applies: unlimited, exempt from every limit of this policy",
-        "api/bad-logins: passed by: staff exempts this request",
+        "api/bad-logins: skipped: staff exempts this request",
     ] {
         assert!(
             message.contains(&format!("{line}\n")),
@@ -306,7 +306,7 @@ fn policies_check_explains_how_each_limit_applies() {
     }
     let message = policies_check(&file, &["plan=free"]);
     assert!(
-        message.contains("api/tokens: passed by: tokens, its cost, is absent\n"),
+        message.contains("api/tokens: skipped: tokens, its cost, is absent\n"),
         "{message}"
     );
 }

@@ -184,7 +184,7 @@ fn a_stopped_node_leaves_and_the_commands_show_it() {
         code(&["check", "--to", url, "--policy", "none", "ip=1"]),
         Some(2)
     );
-    let status = run(&["status", "--to", url]);
+    let status = run(&["status", "--wide", "--to", url]);
     assert!(
         text(&status.stdout).contains("2 active")
             && text(&status.stdout).contains("policies  lag  ")
@@ -193,7 +193,7 @@ fn a_stopped_node_leaves_and_the_commands_show_it() {
         text(&status.stdout)
     );
     until("status shows the round trip to n2", LEAVE, || {
-        let status = text(&run(&["status", "--to", url]).stdout);
+        let status = text(&run(&["status", "--wide", "--to", url]).stdout);
         let mut rows = status.lines();
         let has_rtt = |row: &str| {
             row.split_whitespace()

@@ -1,6 +1,6 @@
 //! Nodes started from flags and a secret, and the commands that operate them.
 
-mod cluster;
+pub(super) mod cluster;
 mod defaults;
 mod guards;
 mod mistakes;

@@ -214,7 +214,7 @@ fn a_switch_is_named_before_the_load() {
     };
     for name in ["kill", "shadow"] {
         switch(name, "on");
-        assert_fails(&verdict(&dev, ""), "kill switch, the shadow switch");
+        assert_fails(&verdict(&dev, ""), "bypass, the shadow switch");
         switch(name, "off");
     }
 }

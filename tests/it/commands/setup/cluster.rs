@@ -109,7 +109,7 @@ fn view(host: &Host) -> Value {
 }
 
 /// Whether the view has exactly `size` members, all active and in agreement, and no handoff.
-pub(super) fn is_settled(view: &Value, size: usize) -> bool {
+pub(crate) fn is_settled(view: &Value, size: usize) -> bool {
     let agrees = |it: &Value| it["phase"] == "active" && it["placement"] == view["placement"];
     view["members"]
         .as_array()

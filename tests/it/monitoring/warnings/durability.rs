@@ -23,7 +23,7 @@ fn start(policies: &str, settings: &str, is_temporary: bool) -> (Host, Process) 
 /// The rest of the advice's line. It must not fail `--strict`.
 fn advice(host: &Host) -> Option<String> {
     let status = host.run("status --strict --to $URL");
-    let (_, rest) = status.split_once("advice: a stop of all nodes would lose ")?;
+    let (_, rest) = status.split_once("info: a stop of all nodes would lose ")?;
     rest.lines().next().map(str::to_owned)
 }
 
