@@ -1,4 +1,8 @@
 //! Turns logged requests into checks for a running cluster, in the order of the logs.
+//!
+//! With a policy file, a check has only `ip`, `method`, `path`, `host` and what the policy uses. Without one, it has all of
+//! the record's fields, up to 64 attributes. A value over 1 KiB is shortened and ends with a hash of the whole, so that
+//! different values keep different counters. Control characters become `?`.
 
 use std::borrow::Cow;
 

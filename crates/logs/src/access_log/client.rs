@@ -1,4 +1,14 @@
 //! Determines the client address of a logged request that may have passed through proxies.
+//!
+//! With trusted proxies, the client is chosen as on a node. Without them, it depends on what the record has:
+//!
+//! | The record has | Client |
+//! | -- | -- |
+//! | The header that an option or the policy file names | Its last address, with a warning if it has several |
+//! | An address and a different `X-Forwarded-For` | The address, with a warning unless the other looks like an upstream server's |
+//! | `client, proxy` in the client field | The first address, with a warning |
+//! | A longer list in the client field | None: the command fails |
+//! | Only `X-Forwarded-For` | Its address; the command fails if it has several |
 
 use std::net::{IpAddr, SocketAddr};
 

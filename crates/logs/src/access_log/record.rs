@@ -1,4 +1,8 @@
 //! One logged request as named fields, and the lookup from attribute names to those fields.
+//!
+//! An attribute is read from the field that `--field` names, else from the field of the same name, else from a well-known
+//! one. Case, spaces and punctuation in a name are ignored. If `path` or `method` is mapped to a request line, the
+//! corresponding part is used.
 
 use std::borrow::Cow;
 

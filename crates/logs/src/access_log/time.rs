@@ -1,4 +1,8 @@
 //! Parses log timestamps into nanoseconds since 1970, without losing precision.
+//!
+//! A time without a zone is UTC. A number is a Unix time: in seconds, or in milliseconds from 10^11, microseconds from 10^14
+//! and nanoseconds from 10^17. An ambiguous time, such as `01/02/2026`, `20260303` or the spreadsheet date `46084.5`, needs
+//! `--time-format`.
 
 use std::str::FromStr;
 

@@ -1,4 +1,16 @@
 //! Suggests shared counters for traffic that no limit by address can stop: named crawlers, and swarms of addresses.
+//!
+//! A *budget* admits a tenth of the other traffic's average, and at least ten requests in ten minutes. It lists up to 16
+//! names, networks or folders that each have 1% of the log.
+//!
+//! - `crawlers` is suggested if user agents with a name such as `…bot` or `…spider` sent a tenth of the requests. It leaves
+//!   out the main search engines, link previews and uptime monitors.
+//! - A *swarm* is at least 500 addresses that each read under ten pages and nothing else, and together sent a third of the
+//!   requests. It gets a warning, and the budget `swarm` if most of it is in networks or top folders that regular clients
+//!   hardly use.
+//!
+//! One-time visitors of a redirect, a feed or a page with its files on another host look like a swarm. A budget for
+//! folders is therefore always commented out, as is one for networks that regular clients use.
 
 use ipnet::IpNet;
 use tollgate_limit::{HashKey, KeyHasher, Nanos, SpaceSaving, parse_address};

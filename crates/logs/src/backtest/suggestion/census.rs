@@ -1,4 +1,8 @@
 //! Classifies each client by what it sent in the whole log.
+//!
+//! A log may already contain abusers, and they must not set the numbers. A client is *regular* unless it has under ten
+//! requests, got mostly 4xx responses, sent logins in over a quarter of its requests (and at least seven), or is a named
+//! crawler that has a budget.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -2,6 +2,9 @@
 //!
 //! Visitors come from many networks, and a scraper from a few addresses. A CDN has many addresses in a few networks.
 //! Private addresses are left out, because the users of an intranet look the same.
+//!
+//! The log is taken for a CDN's if half of its requests come from at most 16 public networks (/16, or /32 in IPv6), each
+//! with about ten addresses or more.
 
 use std::net::IpAddr;
 

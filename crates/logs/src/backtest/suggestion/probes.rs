@@ -1,4 +1,7 @@
 //! Exempts a balancer's health probes, because a refused probe takes a server out of service.
+//!
+//! A usual health path, such as `/healthz`, is exempt if its clients averaged ten successful requests each, and hardly any
+//! came from a browser. If no path qualifies, the exemption is commented out.
 
 use std::collections::{BTreeMap, HashSet};
 

@@ -1,8 +1,19 @@
 //! The suggested limits, and the rule that sets their numbers from the clients' peaks.
 //!
-//! Only regular clients count. A percentile of all of them would let a few scrapers set a number. So each limit starts with the quietest clients,
-//! and grows to include every client that fits within their headroom, until no further client fits. The rest are
-//! *outliers*. An outlier of any limit counts for none, and the other clients are *ordinary*.
+//! A client's *peak* is its highest number of requests in an aligned window. Only regular clients count, and with fewer
+//! than ten of those, every limit is its minimum. A percentile of all of them would let a few scrapers set a number, so
+//! each limit starts with the quietest clients, and grows to include those that fit within their headroom:
+//!
+//! 1. Its cutoff is three times the highest peak without the busiest 5% of the clients (at least three), and at least
+//!    its minimum.
+//! 2. The cutoff rises to three times the 99th percentile of the peaks below it, until it stops rising. Those of
+//!    `logins` and `scanners` do not rise, because abusers come at every speed.
+//! 3. A client above any limit's cutoff is an *outlier*, and counts for no limit. The others are *ordinary*.
+//! 4. The limit is at least its minimum and twice the highest ordinary peak, so it refuses no ordinary client in the log.
+//!    Except for `scanners`, it is also at least three times their 99th percentile.
+//!
+//! A few legitimate clients that are far busier than the rest, such as an office, are outliers too. Abusers with few
+//! errors pass for ordinary if they stay below every cutoff, or are over 5% of the regular clients.
 
 use std::{collections::HashSet, mem};
 

@@ -1,4 +1,8 @@
 //! Summarises what one key asked for, in fixed memory.
+//!
+//! Requests are grouped by method, top folder, error status, and whether they are for static files. Reports are passed
+//! around, so a path ends at its query, a `;` or 64 bytes, and a segment that may be a token or an email address appears as
+//! `***`. Whole paths are hidden if the policy file masks `path`, or a route parameter in a key.
 
 use std::{borrow::Cow, cmp::Reverse};
 
