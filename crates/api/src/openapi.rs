@@ -9,8 +9,10 @@
 #[cfg(test)]
 pub(crate) mod conformance;
 mod constraints;
+mod descriptions;
 mod endpoints;
 mod envoy;
+mod headers;
 mod operation;
 mod overrides;
 mod requests;
@@ -49,7 +51,7 @@ fn document() -> Value {
     let info = InfoBuilder::new()
         .title("Tollgate")
         .version(env!("CARGO_PKG_VERSION"))
-        .description(Some("A distributed rate limiter with no central store."))
+        .description(Some(descriptions::API))
         .license(Some(
             LicenseBuilder::new()
                 .name("MIT OR Apache-2.0")

@@ -1,10 +1,10 @@
-//! Test support: validates a response's status, media type and body against the OpenAPI document.
+//! Test support: validates a response's status, Tollgate's own headers, media type and body against the OpenAPI document.
 
 use std::{collections::HashMap, sync::LazyLock};
 
-use http::{Method, StatusCode, header, response::Parts};
+use http::{HeaderName, Method, StatusCode, header, response::Parts};
 use jsonschema::Validator;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::document;
 
@@ -59,6 +59,7 @@ pub(crate) fn assert_documented(method: &Method, path: &str, parts: &Parts, body
         !response.is_null(),
         "{method} {path} does not document {status}"
     );
+    assert_headers_documented(parts, response, &format!("{method} {path} {status}"));
     let Some(contents) = response["content"].as_object() else {
         assert_eq!(
             (media, body),
@@ -88,6 +89,17 @@ pub(crate) fn assert_documented(method: &Method, path: &str, parts: &Parts, body
         found.iter().any(Vec::is_empty),
         "{method} {path} {status}: {instance}: {found:?}"
     );
+}
+
+fn assert_headers_documented(parts: &Parts, response: &Value, context: &str) {
+    let documented = response["headers"].as_object();
+    for name in parts.headers.keys().map(HeaderName::as_str) {
+        let mut names = documented.into_iter().flat_map(Map::keys);
+        assert!(
+            !name.starts_with("tollgate-") || names.any(|known| known.eq_ignore_ascii_case(name)),
+            "{context} does not document {name}"
+        );
+    }
 }
 
 fn parsed(body: &[u8]) -> Value {

@@ -80,8 +80,16 @@ pub(super) enum Parameter {
     Unchecked,
     /// The header that reports undelivered refunds and settlements.
     Undelivered,
-    /// The header that asks for withdrawal.
+    /// The header that lets the caller cancel a check.
     Withdraw,
+    /// The header with the longest stall after which the caller still wants a decision.
+    MaxStall,
+    /// The header that describes the framework of middleware.
+    Reading,
+    /// The header with which middleware offers to refund responses.
+    Report,
+    /// Whether to list networks with the policies.
+    Networks,
     /// The header that asks forward-auth for a body in every response.
     Body,
     /// The policy in the path.
@@ -177,6 +185,7 @@ fn decisions() -> Vec<Endpoint> {
             ..get("/v1/forward-auth/{policy}", ResponseKind::Proxy, proxy)
         },
         Endpoint {
+            parameters: &[Parameter::Reading, Parameter::Report],
             error_statuses: &[],
             ..post::<requests::CheckRequest>(
                 "/v1/check-request",
@@ -191,7 +200,7 @@ fn decisions() -> Vec<Endpoint> {
 
 fn adjustments() -> Vec<Endpoint> {
     let settle = "Replaces a reservation's estimate with the actual cost.";
-    let refund = "Refunds a check by its id, or refunds a cost to the matching limits.";
+    let refund = "Refunds a check by its decision ID, or refunds a cost to the matching limits.";
     let report = "Reports success or failure to limits that count failures.";
     let release = "Releases concurrency permits. Idempotent.";
     let adjusted = || ResponseKind::Json(name::<responses::Amended>());
@@ -285,7 +294,10 @@ fn inspection() -> Vec<Endpoint> {
                 "Returns a sample of the checks that all members have received since the previous poll.",
             )
         },
-        json("/v1/policies", name::<PoliciesBody>(), policies),
+        Endpoint {
+            parameters: &[Parameter::Networks],
+            ..json("/v1/policies", name::<PoliciesBody>(), policies)
+        },
     ]
 }
 
@@ -293,8 +305,7 @@ fn overrides() -> Vec<Endpoint> {
     const PATH: &str = "/v1/overrides";
     let set = "Gives a limit another number or blocks some attributes, on all nodes.";
     let list = "Returns one page of the overrides and blocks, in the order of their ids.";
-    let remove = "Removes an override or a block, on all nodes. The response has a `Tollgate-Warning` header if \
-                  the change may not have reached the whole cluster.";
+    let remove = "Removes an override or a block, on all nodes.";
     vec![
         Endpoint {
             error_statuses: &[400, 404, 408, 409, 413, 415, 503],
@@ -328,7 +339,7 @@ fn switches() -> Vec<Endpoint> {
         error_statuses: &[400, 408, 413, 415],
         ..post::<requests::Switch>(path, ResponseKind::Json(name::<SwitchesBody>()), summary)
     };
-    let kill = "Sets the kill switch: all nodes admit every check without counting it.";
+    let kill = "Sets the bypass: all nodes admit every check without counting it.";
     let shadow = "Sets the shadow switch: all nodes count checks but refuse none.";
     vec![
         switch("/v1/switches/kill", kill),
@@ -347,7 +358,8 @@ fn members() -> Vec<Endpoint> {
 }
 
 fn monitoring() -> Vec<Endpoint> {
-    let metrics = "Returns metrics as OpenMetrics, or as Prometheus text if `Accept` prefers it.";
+    let metrics =
+        "Returns metrics as OpenMetrics 1.0, or as Prometheus text 0.0.4 if `Accept` prefers it.";
     vec![
         get(
             "/v1/cluster",
@@ -359,7 +371,11 @@ fn monitoring() -> Vec<Endpoint> {
             ResponseKind::Json(name::<TrafficBody<'_>>()),
             "Returns this node's traffic by limit, and its busiest keys.",
         ),
-        get("/livez", ResponseKind::Text(&[PLAIN]), "Liveness probe."),
+        get(
+            "/livez",
+            ResponseKind::Text(&[PLAIN]),
+            "Liveness probe: `ok` while the process runs.",
+        ),
         Endpoint {
             error_statuses: &[503],
             ..get(

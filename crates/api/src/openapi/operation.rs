@@ -3,7 +3,7 @@
 use utoipa::{
     PartialSchema as _, ToSchema,
     openapi::{
-        Content, Header, ObjectBuilder, Ref, Required, Response, ResponseBuilder, Type,
+        Content, ObjectBuilder, Ref, RefOr, Required, Response, ResponseBuilder, Type,
         extensions::ExtensionsBuilder,
         path::{self, Operation, OperationBuilder, ParameterBuilder, ParameterIn, ParameterStyle},
         request_body::RequestBodyBuilder,
@@ -13,9 +13,10 @@ use utoipa::{
 };
 
 use super::{
-    PROXY_TOKEN, TOKEN,
+    PROXY_TOKEN, TOKEN, descriptions,
     endpoints::{Endpoint, PLAIN, Parameter, ResponseKind},
     envoy::EnvoyResponse,
+    headers,
     requests::Attribute,
     responses,
 };
@@ -28,6 +29,7 @@ const PROBLEM: &str = "application/problem+json";
 pub(super) fn operation(endpoint: &Endpoint, method: &str) -> Operation {
     let mut operation = OperationBuilder::new()
         .summary(Some(endpoint.summary))
+        .description(descriptions::of(method, endpoint.path))
         .operation_id(Some(operation_id(endpoint, method)));
     for parameter in endpoint.parameters {
         operation = operation.parameter(describe_parameter(*parameter));
@@ -39,15 +41,12 @@ pub(super) fn operation(endpoint: &Endpoint, method: &str) -> Operation {
     }
     if route.is_check() {
         operation = operation.parameter(describe_parameter(Parameter::Withdraw));
-    }
-    if route == endpoint::Endpoint::Checks {
-        // A second media type would change the signature of this operation in generated clients.
-        operation = operation.description(Some(
-            "With `Content-Type: application/http`, the body is instead up to 32 HTTP/1.1 requests for \
-             `/v1/check` or `/v1/check-request`, and the response holds their responses in order.",
-        ));
+        if route != endpoint::Endpoint::ForwardAuth {
+            operation = operation.parameter(describe_parameter(Parameter::MaxStall));
+        }
     }
     if let Some(body) = &endpoint.body {
+        // A second media type for `/v1/checks` would change its signature in generated clients.
         let body = RequestBodyBuilder::new()
             .content(JSON, Content::new(Some(Ref::from_schema_name(body))))
             .required(Some(Required::True));
@@ -82,7 +81,13 @@ pub(super) fn operation(endpoint: &Endpoint, method: &str) -> Operation {
     for status in endpoint.error_statuses {
         operation = operation.response(status.to_string(), problem(*status, endpoint));
     }
-    operation.build()
+    let mut operation = operation.build();
+    for (status, response) in &mut operation.responses.responses {
+        if let RefOr::T(response) = response {
+            response.headers.extend(headers::of(endpoint, status));
+        }
+    }
+    operation
 }
 
 /// Joins the method and path in camel case, such as `postV1Check`.
@@ -131,6 +136,13 @@ fn describe_parameter(parameter: Parameter) -> path::Parameter {
         Parameter::Unchecked => count_header("Tollgate-Unchecked"),
         Parameter::Undelivered => count_header("Tollgate-Undelivered"),
         Parameter::Withdraw => text("Tollgate-Withdraw").parameter_in(ParameterIn::Header),
+        Parameter::MaxStall => {
+            let millis = typed(Type::Integer).minimum(Some(0));
+            query("Tollgate-Max-Stall-Ms", millis).parameter_in(ParameterIn::Header)
+        }
+        Parameter::Reading => text("Tollgate-Reading").parameter_in(ParameterIn::Header),
+        Parameter::Report => text("Tollgate-Report").parameter_in(ParameterIn::Header),
+        Parameter::Networks => query("networks", typed(Type::Boolean)),
         // Declaring this body would change the result type of the operation in generated clients.
         Parameter::Body => text("Tollgate-Body").parameter_in(ParameterIn::Header),
         Parameter::PolicyInPath => in_path("policy"),
@@ -160,28 +172,28 @@ fn describe_parameter(parameter: Parameter) -> path::Parameter {
 const fn description_of(parameter: Parameter) -> &'static str {
     match parameter {
         Parameter::Wait => {
-            "Delay the response to an admitted check by `delay_ms`, by default for at most 5 seconds."
+            "Stands for a `max_wait_ms` of the node's `http.max_wait_ms`, by default 5 seconds."
         }
         Parameter::MaxWait => {
             "Wait this long at most for a turn. 200 then means that the caller may proceed now."
         }
         Parameter::Prefer => {
-            "`return=minimal` omits the body of a decision, unless it has a `delay_ms` above zero."
+            "`return=minimal` omits the body of a decision, and so its `id`, unless it has a `delay_ms` above zero."
         }
-        Parameter::Unchecked => {
-            "How many requests the caller has admitted without a check since its last report."
-        }
-        Parameter::Undelivered => {
-            "How many refunds and settlements the caller has given up on since its last report."
-        }
+        Parameter::Unchecked => UNCHECKED,
+        Parameter::Undelivered => UNDELIVERED,
         Parameter::Withdraw => {
-            "With `on-close` or `if-direct`, closing the connection before the response withdraws the check."
+            "With `on-close` or `if-direct`, closing the connection before the response cancels the check."
         }
+        Parameter::MaxStall => MAX_STALL,
+        Parameter::Reading => READING,
+        Parameter::Report => REPORT,
+        Parameter::Networks => "Adds the trusted proxies and the exempt networks.",
         Parameter::Body => {
             "With `always`, a response with status 200 has a line of text as its body."
         }
         Parameter::PolicyInPath => "The policy.",
-        Parameter::NodeInPath => "The node's id.",
+        Parameter::NodeInPath => NODE,
         Parameter::OverrideInPath => "The override's id.",
         Parameter::After => "The `next` of the previous page.",
         Parameter::PageSize => "From 1 to 1000, the default.",
@@ -190,7 +202,7 @@ const fn description_of(parameter: Parameter) -> &'static str {
         }
         Parameter::UndecidedStatus => {
             "The status when no node can decide and the fallback is `deny`. Overrides the policy's \
-             setting, which defaults to 503."
+             setting, which defaults to 429."
         }
         Parameter::Policy => "The policy; `default` if omitted.",
         Parameter::OnlyPolicy => "The policy; all if omitted.",
@@ -227,7 +239,9 @@ fn responses_of(response: &ResponseKind) -> Vec<(&'static str, Response)> {
     let undecided = "No node could decide the check in time, and the limit's fallback is `deny`. \
                      Or the node has no memory for a large body now, or could not load the policy, \
                      and responds with a plain problem.";
-    let not_passed = "Refused (`deny_status`), undecided (`undecided_status`), or an invalid URL.";
+    let not_passed = "Refused (`deny_status`) or undecided (`undecided_status`). Or the proxy is misconfigured: 400 for an \
+                      invalid parameter or a policy of only concurrency limits, 401 or 403 for its token, and 404 for an \
+                      unknown policy.";
     let not_passed = || described(not_passed).content("text/html", text());
     match response {
         ResponseKind::Decision => vec![
@@ -241,13 +255,13 @@ fn responses_of(response: &ResponseKind) -> Vec<(&'static str, Response)> {
             ),
             (
                 "503",
-                with_rate_limit_headers(
-                    described(undecided).content(PROBLEM, decision_or_problem()),
-                ),
+                described(undecided)
+                    .content(PROBLEM, decision_or_problem())
+                    .build(),
             ),
         ],
         ResponseKind::Proxy => vec![
-            ("200", with_rate_limit_headers(described(admitted))),
+            ("200", described(admitted).build()),
             (
                 "4XX",
                 decision::<responses::ProxyRefusal>(not_passed(), PROBLEM),
@@ -287,7 +301,9 @@ fn responses_of(response: &ResponseKind) -> Vec<(&'static str, Response)> {
 
 fn middleware_responses() -> Vec<(&'static str, Response)> {
     let admitted = decision::<responses::Decision>(described("Admitted."), JSON);
-    let other = described("Refused (`deny_status`), undecided (`undecided_status`), or an error.");
+    let other = described(
+        "Refused (`deny_status`), undecided (`undecided_status`), 428 if `fields` lacks something, or an error.",
+    );
     let other = decision::<responses::MiddlewareRefusal>(other, PROBLEM);
     vec![("200", admitted), ("4XX", other.clone()), ("5XX", other)]
 }
@@ -302,7 +318,7 @@ fn text() -> Content {
 
 fn decision<T: ToSchema>(response: ResponseBuilder, media: &str) -> Response {
     let content = Content::new(Some(Ref::from_schema_name(T::name())));
-    with_rate_limit_headers(response.content(media, content))
+    response.content(media, content).build()
 }
 
 fn decision_or_problem() -> Content {
@@ -316,45 +332,6 @@ fn described(description: &str) -> ResponseBuilder {
     ResponseBuilder::new().description(description)
 }
 
-/// Adds the rate limit headers that a policy sends by default.
-fn with_rate_limit_headers(response: ResponseBuilder) -> Response {
-    let integer = |description: &str| {
-        let integer = ObjectBuilder::new().schema_type(Type::Integer);
-        let mut header = Header::new(integer);
-        header.description = Some(description.to_owned());
-        header
-    };
-    let text = |description: &str| {
-        let mut header = Header::new(ObjectBuilder::new().schema_type(Type::String));
-        header.description = Some(description.to_owned());
-        header
-    };
-    response
-        .header(
-            "X-RateLimit-Limit",
-            integer("The capacity of the most restrictive limit."),
-        )
-        .header("X-RateLimit-Remaining", integer("Units still available."))
-        .header(
-            "X-RateLimit-Reset",
-            integer("Unix time at which its counter is empty."),
-        )
-        .header(
-            "RateLimit-Policy",
-            text("Quotas and windows, in the policy's revision of the IETF draft."),
-        )
-        .header(
-            "RateLimit",
-            text("Remaining quota, in the policy's revision of the IETF draft."),
-        )
-        .header("Retry-After", integer("Seconds until a retry can succeed."))
-        .header(
-            "Tollgate-Degraded",
-            text("`fallback`, if counts may be missing."),
-        )
-        .build()
-}
-
 fn problem(status: u16, endpoint: &Endpoint) -> Response {
     let is_envoy = matches!(endpoint.response, ResponseKind::Envoy);
     let is_member = matches!(endpoint.parameters, [Parameter::NodeInPath]);
@@ -362,7 +339,7 @@ fn problem(status: u16, endpoint: &Endpoint) -> Response {
         404 if is_member => "No member is waiting for this node.",
         409 if is_member => "The node is still a member.",
         409 if endpoint.path == "/v1/overrides" => {
-            "The cluster has the maximum number of overrides."
+            "The key has an override that lasts longer, or the cluster has the maximum number of overrides."
         }
         409 if endpoint.path == "/v1/overrides/remove" => "The key matches several overrides.",
         409 if endpoint.path == "/v1/pause" => {
@@ -377,11 +354,11 @@ fn problem(status: u16, endpoint: &Endpoint) -> Response {
         403 => {
             "The token lacks the role or the policy, inline limits are disabled, or a browser used a foreign `Host`."
         }
-        404 => "No such policy, limit or id.",
+        404 => "No such policy, limit, override or decision ID.",
         408 => {
             "Timed out reading the request body, or the node stalled for longer than `Tollgate-Max-Stall-Ms`."
         }
-        409 => "The id was already settled, refunded or reported.",
+        409 => "The decision ID was already settled, refunded or reported.",
         413 => "The body exceeds 1 MiB.",
         415 => "`Content-Type` is not `application/json`.",
         _ => "Temporarily unavailable. Retry later.",
@@ -401,3 +378,30 @@ fn problem(status: u16, endpoint: &Endpoint) -> Response {
         }
     }
 }
+
+const UNCHECKED: &str = "How many requests the caller has admitted without a check since its last report, so that the \
+    cluster can warn of them. It charges no limit, and counts even if the call fails, provided that the caller has the \
+    call's role. The node ignores other values than 1 to 1,000,000,000.";
+
+const UNDELIVERED: &str = "How many refunds and settlements the caller has given up on since its last report, so that \
+    `tollgate usage` can warn that a bill may be too high. Count a call whose last try got no response, 503, 401 or \
+    403. Do not count a release, a 409 or a 404. The rules of `Tollgate-Unchecked` apply.";
+
+const MAX_STALL: &str = "With `Tollgate-Withdraw`: a little less than the caller's timeout, such as four fifths. After \
+    a longer stall, an admission could cross the caller's close, so the node counts nothing and responds with 408. It \
+    cannot tell when a request arrived, so it does this for 150 ms after it resumes. Send the check again without this \
+    header, and restart its timeout. A node that withholds its `Tollgate-Withdraw` ignores this header.";
+
+const READING: &str = "How the application's framework routes, as in `head=get, query=last`. `case=ignore` disregards \
+    the case of ASCII letters, `trailing-slash=ignore` routes `/a/` like `/a`, `encoded-slash=decode` takes `%2F` for a \
+    separator, and `head=get` runs `GET` handlers for `HEAD`. `query` and `cookie`, as `first` or `last`, say which of \
+    repeated values it reads, even an empty one. Unknown entries are ignored, and the policy's settings win. With this \
+    header, route parameters come from the path with its dot segments unresolved, and a key on `path` ignores whether \
+    slashes were encoded.";
+
+const REPORT: &str = "With `refund`, an admission's `Tollgate-Report` also has an entry for each limit with \
+    `refund_statuses`: the word `refund`, the limit's name and its list, as in `404, refund quota 5xx 422`. After a \
+    listed response, send the decision's `id` and those names to `/v1/refund`.";
+
+const NODE: &str = "The id of a node in `missing` or in a `member_down` warning. It can also be the address in such a \
+    warning, with `_` in place of each `:` and without brackets, or the host of an unreachable seed.";

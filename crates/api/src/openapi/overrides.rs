@@ -21,7 +21,7 @@ pub(super) struct NewOverride {
     attributes: Option<BTreeMap<String, Attribute>>,
     value: Option<ValueBody>,
     block: Option<bool>,
-    /// How long it lasts, such as `7d`. Without this and `expires_at_ms`, it is permanent.
+    /// How long it lasts, such as `7d`, at most `3660d`. Without this and `expires_at_ms`, it is permanent.
     #[schema(rename = "for")]
     lifetime: Option<String>,
     /// When it expires, in Unix milliseconds.
@@ -32,7 +32,7 @@ pub(super) struct NewOverride {
     note: Option<String>,
 }
 
-/// Selects the overrides or blocks to remove: by `id`, or by exactly their `attributes` in any spelling.
+/// Selects the overrides or blocks to remove: by `id`, or by exactly their `attributes` in any form.
 #[derive(ToSchema)]
 pub(super) struct RemoveOverrides {
     id: Option<String>,

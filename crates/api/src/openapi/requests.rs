@@ -18,16 +18,17 @@ pub(super) struct Check {
     /// The name of a configured policy; `default` if omitted. Not allowed with `limit`.
     #[schema(required = false)]
     policy: String,
-    /// Up to 64 attributes of the request. Not allowed with `limit`.
+    /// Up to 64 attributes of the request, whose names are unique and have 1 to 128 bytes without control characters.
+    /// Not allowed with `limit`.
     #[schema(required = false)]
     attributes: BTreeMap<String, Attribute>,
     /// An inline limit. Requires `key`.
     #[schema(required = false)]
     limit: Limit,
-    /// The counter's key: 1 to 16 non-empty attributes. Requires `limit`.
+    /// The counter's key: 1 to 16 non-empty attributes, in any order. Requires `limit`.
     #[schema(required = false)]
     key: BTreeMap<String, Attribute>,
-    /// Units to charge. 0 peeks at a cost of 1.
+    /// Units to charge. Except in a reservation, 0 peeks at a cost of 1.
     #[schema(required = false, default = 1, maximum = 9007199254740992u64)]
     cost: u64,
     /// Return the decision without charging.
@@ -91,13 +92,13 @@ pub(super) struct CheckRequest {
     /// The units to charge; 1 if omitted. 0 decides without charging.
     #[schema(required = false, maximum = 9007199254740992u64)]
     cost: u64,
-    /// The address of the connection's other end.
+    /// The address of the connection's other end. Text that is not an address counts as written.
     peer: String,
     /// The request's method.
     method: String,
     /// The request's raw path and query.
     target: String,
-    /// Header names and values in turn.
+    /// Header names and values in turn, in the order received.
     #[schema(required = false)]
     headers: Vec<String>,
     /// The addresses or networks of proxies that may pass on the client's address.
@@ -115,7 +116,9 @@ pub(super) struct CheckRequest {
     fields: String,
 }
 
-/// A limit defined in the request instead of the policy file.
+/// A limit defined in the request instead of the policy file. Its counter is identified by `name`, `algorithm`, the
+/// period (`window`, `ttl`, or `calendar` and `time_zone`), `slices` and the key, so changing another field keeps the
+/// counts. It cannot have tiers or `starts`.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"name": "login", "limit": 5, "window": "1m"}))]
@@ -205,10 +208,12 @@ enum Share {
 pub(super) struct RefundById {
     /// The `id` from the check's response.
     id: String,
-    /// Let a leaky bucket's turn pass unused, so that no other check gets the same turn.
+    /// For a cancelled request: let a leaky bucket's turn pass unused, and omit that limit from the response. A plain
+    /// refund shortens the queue, so that the next check can get the same turn as one that is still waiting.
     #[schema(required = false, default = false)]
     withdraw: bool,
-    /// Refund only the limits of these names. The others stay charged.
+    /// Refund only the limits of these names. The others stay charged and billed, and the ID is used. A name that the
+    /// check did not charge is ignored.
     #[schema(required = false, min_items = 1, max_items = 64)]
     limits: Vec<String>,
 }
@@ -269,7 +274,8 @@ impl PartialSchema for Attribute {
             .schema_type(SchemaType::from_iter(kinds))
             .description(Some(
                 "Text of at most 1024 bytes without control characters, a number or a boolean. Empty text \
-                 is an absent attribute.",
+                 is an absent attribute. Numbers and booleans become text, so `42`, `42.0` and `4.2e1` are the same. \
+                 Send integers from 2^64, and numbers with a fraction or exponent from 2^53, as text.",
             ))
             .max_length(Some(1024))
             .into()
@@ -296,7 +302,7 @@ impl PartialSchema for Duration {
 
 impl ToSchema for Duration {}
 
-/// A refund by receipt, or of the cost of the given check.
+/// A refund by decision ID, or of the cost of the given check.
 pub(super) struct Refund;
 
 impl PartialSchema for Refund {

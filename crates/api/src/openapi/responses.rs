@@ -13,13 +13,15 @@ use super::requests::Algorithm;
 /// The result of a check. A refusal is also a problem details object (RFC 9457).
 #[derive(ToSchema)]
 pub(super) struct Decision {
-    /// The receipt to pass to refund, settle or report.
+    /// The decision ID, to pass to refund, settle or report. It has at most 32 KiB of `A-Z a-z 0-9 _ -`.
     id: String,
     /// Whether the request may pass.
     allowed: bool,
-    /// The result of each evaluated limit. Empty if no limit applies, which admits the check.
+    /// The result of each evaluated limit, in policy order. Empty if no limit applies, which admits the check. If the
+    /// responding node can refuse the check by itself, it omits the limits of other owners.
     limits: Vec<LimitState>,
-    /// The capacity of the most restrictive limit.
+    /// The capacity of the most restrictive enforced limit: the refusing one with the longest wait, where `null` is the
+    /// longest, or else the one with the least `remaining`. This and the next four are absent if there is none.
     #[schema(required = false)]
     limit: u64,
     /// Units still available.
@@ -31,7 +33,7 @@ pub(super) struct Decision {
     /// Milliseconds until the counter is empty.
     #[schema(required = false)]
     reset_after_ms: u64,
-    /// Milliseconds by which the caller should delay the request, for `leaky-bucket` limits.
+    /// Milliseconds by which the caller should delay the request: the longest delay of any `leaky-bucket`, or 0.
     #[schema(required = false)]
     delay_ms: u64,
     /// Returned by `POST /v1/acquire` if it took a permit. Pass it to `POST /v1/release`.
@@ -41,6 +43,7 @@ pub(super) struct Decision {
     #[schema(required = false)]
     reason: Reason,
     /// Narrows the reason: `fair_share` for `set_aside`, or `paused` for `banned`. Later releases may add others.
+    /// Metrics and the QUIC protocol report only the reason.
     #[schema(required = false)]
     cause: String,
     /// The limits that refuse.
@@ -48,7 +51,7 @@ pub(super) struct Decision {
     denied_by: Vec<String>,
     #[schema(required = false)]
     error: RefusalError,
-    /// A human-readable explanation of the refusal.
+    /// A sentence for the end user. It repeats a wait of two hours or more in a larger unit.
     #[schema(required = false)]
     message: String,
     /// From `POST /v1/check-request`, the HTML for a browser, if the policy sets `refusal_page`.
@@ -57,6 +60,7 @@ pub(super) struct Decision {
     /// From `POST /v1/acquire`, the `refusal_message` of the limit or its policy, if it has one.
     #[schema(required = false)]
     refusal_message: String,
+    /// It ends in `#quota-exceeded`, or for the reason `banned` in `#abnormal-usage-detected`.
     #[schema(required = false, rename = "type", format = "uri-reference")]
     kind: String,
     #[schema(required = false)]
@@ -65,11 +69,13 @@ pub(super) struct Decision {
     status: u16,
     #[schema(required = false)]
     detail: String,
+    /// The same as `denied_by`.
     #[schema(required = false, rename = "violated-policies")]
     violated_policies: Vec<String>,
 }
 
-/// Why a check is refused.
+/// Why a check is refused. `retry_after_ms` is `null` for `cost_exceeds_limit`, `limit_is_zero` and a permanent block.
+/// It is 1000 for `undecided`: the fallback is `deny`, and neither owner nor standby responded or the node is in a minority.
 #[derive(ToSchema)]
 #[schema(rename_all = "snake_case")]
 pub(crate) enum Reason {
@@ -99,32 +105,41 @@ pub(crate) enum RefusalError {
 pub(crate) struct LimitState {
     name: String,
     algorithm: Algorithm,
-    /// Capacity: the largest cost that the limit can admit at once.
+    /// Capacity: the largest cost that the limit can admit at once. That is `burst` for a token bucket and `queue` + 1
+    /// for a leaky bucket, so `limit` / `window_ms` is not a bucket's rate.
     limit: u64,
+    /// The window or `ttl`. Calendar windows report 1 hour, or 1, 7, 31 or 366 days.
     window_ms: u64,
-    /// Units used; above `limit` after it was lowered or overdrawn.
+    /// Units used, rounded up, or permits held; above `limit` after it was lowered or overdrawn. It may briefly include
+    /// a charge that is being rolled back.
     used: u64,
+    /// Units available, without those set aside for other requests.
     remaining: u64,
-    /// `null` if waiting does not help.
+    /// Milliseconds until the same cost fits if no other traffic arrives, rounded up; `null` if it never will.
     #[schema(required = true)]
     retry_after_ms: Option<u64>,
+    /// Milliseconds until the counter is empty.
     reset_after_ms: u64,
     allowed: bool,
     decided_by: DecidedBy,
     /// The node that decided.
     node: String,
-    /// Whether counts may be missing.
+    /// Whether counts may be missing. This does not cover the last counts lost in a crash.
     degraded: bool,
     /// Whether the limit is in shadow mode: evaluated but not enforced.
     shadow: bool,
     /// Present, and true, if the key would be banned but for shadow mode.
     #[schema(required = false)]
     would_ban: bool,
-    /// The id of the override or block that applied, if any.
+    /// The id of the override or block that applied, if any. A number shows as `limit`. `unlimited` keeps the policy's
+    /// `limit`, and sets `shadow`. A block has the name `blocked` and a `limit` of 0.
     #[schema(required = false, rename = "override")]
     override_id: String,
 }
 
+/// Normally the key's `owner`. If that did not respond, the `standby` from its replica, or else the limit's `fallback`.
+/// `cached`: the responding node repeated a refusal of the last second, refused by remembered usage, or admitted on
+/// credit. `switch`: the bypass, a block or an `unlimited` override applied.
 #[derive(ToSchema)]
 #[schema(rename_all = "lowercase")]
 pub(crate) enum DecidedBy {
@@ -141,7 +156,7 @@ pub(super) struct Counter {
     policy: String,
     #[schema(required = true)]
     owner: Option<String>,
-    /// The failover node for the key; `null` in a single-node cluster.
+    /// The failover node for the key; `null` in a single-node cluster. It holds a replica if the window is 2 s or more.
     #[schema(required = true)]
     standby: Option<String>,
     /// Why one unit more would be refused; `null` if it would not.
@@ -209,7 +224,7 @@ pub(super) struct Problem {
     /// The invalid field.
     #[schema(required = false)]
     field: String,
-    /// A description of the valid values.
+    /// A description of the valid values. This and `detail` are written for people, so do not parse them.
     #[schema(required = false)]
     expected: String,
 }
@@ -239,7 +254,7 @@ pub(crate) struct AmendedLimit {
     reset_after_ms: Option<u64>,
     #[schema(required = true)]
     node: Option<String>,
-    /// The counter's owner did not respond in time. The adjustment is delivered asynchronously.
+    /// The counter's owner did not respond in time. The adjustment is delivered later, and the counts and `node` are `null`.
     #[schema(required = false)]
     pending: bool,
 }

@@ -1,12 +1,15 @@
 //! The OpenAPI document is valid, and agrees with the server on endpoints, requests and responses
 //! in both directions.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fs, path::Path};
 
 use serde_json::{Value, json};
 use tollgate_limit::{DecidedBy, Nanos, Outcome, Reason, Verdict};
 
-use super::conformance::{DOCUMENT, violations};
+use super::{
+    conformance::{DOCUMENT, violations},
+    descriptions,
+};
 use crate::{
     endpoint::Endpoint,
     fakes::{ALLOWED, REFUSED},
@@ -130,6 +133,64 @@ async fn the_document_and_the_router_have_the_same_endpoints() {
             );
         }
     }
+}
+
+/// The names that start with `tollgate-` in the string literals of a folder's sources, without tests.
+fn headers_in_sources(folder: &Path) -> BTreeSet<String> {
+    let mut found = BTreeSet::new();
+    for entry in fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        if path.file_stem().is_some_and(|stem| stem == "tests") {
+            continue;
+        }
+        if path.is_dir() {
+            found.extend(headers_in_sources(&path));
+            continue;
+        }
+        let source = fs::read_to_string(&path).unwrap();
+        for rest in source.split("\"tollgate-").skip(1) {
+            let (name, _) = rest.split_once('"').unwrap();
+            found.insert(format!("tollgate-{name}"));
+        }
+    }
+    found
+}
+
+#[test]
+fn the_document_and_the_server_have_the_same_headers() {
+    let token = &DOCUMENT["components"]["securitySchemes"]["proxyToken"]["name"];
+    let mut documented = BTreeSet::from([token.as_str().unwrap().to_ascii_lowercase()]);
+    let paths = DOCUMENT["paths"].as_object().unwrap().values();
+    for operation in paths.flat_map(|path| path.as_object().unwrap().values()) {
+        for parameter in operation["parameters"].as_array().into_iter().flatten() {
+            documented.insert(parameter["name"].as_str().unwrap().to_ascii_lowercase());
+        }
+        for response in operation["responses"].as_object().unwrap().values() {
+            let headers = response["headers"].as_object().into_iter().flatten();
+            documented.extend(headers.map(|(name, _)| name.to_ascii_lowercase()));
+        }
+    }
+    documented.retain(|name| name.starts_with("tollgate-"));
+    let mut used = headers_in_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
+    used.insert(tollgate_wire::client::FIELDS_HEADER.to_owned());
+    assert_eq!(documented, used);
+}
+
+#[test]
+fn every_description_has_its_operation() {
+    for (method, path, description) in descriptions::OPERATIONS {
+        let method = method.replace("any", "head");
+        let operation = &DOCUMENT["paths"][*path][&method];
+        assert_eq!(operation["description"], *description, "{method} {path}");
+    }
+}
+
+#[tokio::test]
+async fn networks_can_be_requested_as_documented() {
+    let tester = Tester::new();
+    let bare = tester.get("/v1/policies?networks").await.json();
+    assert_ne!(bare, tester.get("/v1/policies").await.json());
+    assert_eq!(bare, tester.get("/v1/policies?networks=true").await.json());
 }
 
 const CHECK: &str = "{\"policy\": \"api\", \"attributes\": {\"api_key\": \"k\", \"n\": 1.5, \"t\": true}, \"cost\": 3}";

@@ -146,7 +146,7 @@ pub struct RefusedKeyBody {
     pub attributes: Option<BTreeMap<String, String>>,
     /// The attribute that selected the tier of a refused check.
     pub tier: BTreeMap<String, String>,
-    /// What other limits counted by in all its sampled refusals, such as the customer of an API key.
+    /// Up to four attributes that other limits counted by in all its sampled refusals, such as the customer of an API key.
     pub seen_with: BTreeMap<String, String>,
     /// Over the period.
     pub refused: u64,

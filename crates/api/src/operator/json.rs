@@ -16,14 +16,16 @@ use crate::token::Grant;
 /// The most keys in each list of a traffic response.
 const MAX_KEYS: usize = 20;
 
-/// The cluster as one node sees it. Fingerprints and boot IDs are 16 hexadecimal digits.
+/// The cluster as one node sees it. Fingerprints and incarnations are 16 hexadecimal digits.
 #[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = Cluster)]
 pub struct ClusterBody {
     /// The responding node.
     #[serde(rename = "self")]
     pub this: String,
+    /// A fingerprint of slot ownership. It is equal on all nodes of a stable cluster.
     pub placement: String,
+    /// A fingerprint of the active policies. It is equal on all nodes of a stable cluster.
     pub policies: String,
     /// Why the last policy reload failed; `null` if it succeeded.
     pub policies_error: Option<String>,
@@ -44,7 +46,7 @@ pub struct ClusterBody {
     pub missing: Vec<String>,
     /// Null unless the node saves its counters.
     pub persistence: Option<PersistenceBody>,
-    /// Human-readable descriptions of problems, with their causes and cures.
+    /// Human-readable descriptions of problems, with their causes and remedies.
     #[schema(required = false)]
     pub warnings: Vec<String>,
     pub members: Vec<MemberBody>,
@@ -119,7 +121,7 @@ impl From<Switches> for SwitchesBody {
 #[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = Handoff)]
 pub struct HandoffBody {
-    /// Incoming slots whose counts have not fully arrived.
+    /// Incoming slots whose counts have not fully arrived, or that await an ownership confirmation.
     #[schema(value_type = u32)]
     pub slots_in: u64,
     /// Slots that the node still serves and is handing off.
@@ -160,20 +162,25 @@ impl PersistenceBody {
 #[schema(as = Member)]
 pub struct MemberBody {
     pub id: String,
+    /// The incarnation, which identifies the member's process.
     pub boot: String,
     pub phase: PhaseBody,
     /// Whether the responding node currently forwards checks to this member.
     pub reachable: bool,
+    /// Its advertised QUIC address.
     #[schema(value_type = String)]
     pub peer: SocketAddr,
+    /// Its advertised HTTP address.
     #[schema(value_type = String)]
     pub api: SocketAddr,
     pub weight: u8,
     /// Its share of the 65 536 slots.
     #[schema(value_type = u32)]
     pub slots: usize,
+    /// The fingerprint that it last reported. `null` while that is out of date; this request refreshes it within seconds.
     #[schema(required = true)]
     pub placement: Option<String>,
+    /// The fingerprint that it last reported, or `null`.
     #[schema(required = true)]
     pub policies: Option<String>,
     /// Age of the oldest change not yet replicated to this member; `null` if it holds no replica for the
@@ -448,7 +455,7 @@ pub struct CountedResponsesBody {
 pub struct LimitExplanationBody {
     pub name: String,
     pub applies: bool,
-    /// Why it does not apply, for people; `null` if it applies.
+    /// Why it is skipped, for people; `null` if it applies.
     #[schema(required)]
     pub reason: Option<String>,
 }

@@ -301,7 +301,9 @@ pub(super) async fn policies<L: Limiter, O: Operator>(
     let visible = loaded
         .iter()
         .filter(|(name, _)| caller.scope().contains(name));
-    let proxies = (uri.query() == Some("networks")).then_some(&*shared.config.trusted_proxies);
+    // A generated client cannot send a parameter without a value.
+    let has_networks = matches!(uri.query(), Some("networks" | "networks=true"));
+    let proxies = has_networks.then_some(&*shared.config.trusted_proxies);
     let mut body = PoliciesBody::new(visible, proxies);
     body.lacks_policy_files = shared.limiter.lacks_policy_files();
     let body = to_json(&body);

@@ -14,14 +14,14 @@ use super::{
 pub struct WouldRefuseBody {
     /// Admitted checks that a limit would have refused, averaged over the last 10 seconds.
     pub per_second: f64,
-    /// Those checks over the period.
+    /// Those checks in the last 24 hours.
     pub total: u64,
     /// Only `refused` is counted.
     pub limits: Vec<LimitTrafficBody>,
     /// The keys that would have been refused most, estimated.
     pub keys: Vec<RefusedKeyBody>,
-    /// The members that did not separate their refusals, such as those before release 0.7.0. All of theirs are in
-    /// `enforced`.
+    /// The members that did not separate their refusals, as when their full report would exceed 1 MiB. All of theirs
+    /// are in `enforced`.
     pub unseparated: Vec<String>,
 }
 
