@@ -148,7 +148,7 @@ fn why_untrusted<C, O, B>(
         Some(match bearer(request.headers()) {
             Some(_) => "the token is wrong",
             None => {
-                "this endpoint requires the node's token: `Authorization: Bearer <token>`, or TOLLGATE_TOKEN for a package"
+                "this endpoint requires the node's token: `Authorization: Bearer <token>`, or TOLLGATE_TOKEN for a client library"
             }
         })
     } else if origin.reach != Reach::Loopback {

@@ -169,7 +169,7 @@ impl<'a> OnClose<'a> {
             return Ok(());
         }
         let status = StatusCode::from_u16(CALLER_GONE).unwrap_or(StatusCode::BAD_REQUEST);
-        let detail = "the caller closed the connection, so the check was withdrawn";
+        let detail = "the caller closed the connection, so the check was cancelled";
         Err(Problem::new(status, detail))
     }
 

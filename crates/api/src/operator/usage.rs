@@ -547,7 +547,7 @@ pub struct CounterUsageBody {
     pub retry_after_ms: Option<u64>,
     #[schema(required = true)]
     pub owner: Option<String>,
-    /// Whether counts may be missing from `used`, so that a check would be marked `degraded`.
+    /// Whether counts may be missing from `used`, so that a check would be flagged `degraded`.
     pub degraded: bool,
 }
 

@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 pub struct ClusterWarnings {
     /// Most urgent first.
     pub warnings: Vec<ClusterWarning>,
-    /// Findings on limits that may work all the same. All but `degraded`, `saturated`, `large_cluster`,
+    /// Info-level messages on limits that may work all the same. All but `degraded`, `saturated`, `large_cluster`,
     /// `quota_memory`, `not_durable` and `counts_discarded` name a policy. They are not warnings.
     pub advice: Vec<ClusterWarning>,
     /// The members that have reported.

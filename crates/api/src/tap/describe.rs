@@ -182,7 +182,7 @@ fn add_verdicts(check: &mut TappedCheck, decision: &Decision) {
 
 fn verdict(check: &LimitCheck) -> TappedLimit {
     let lifted_by = if check.decider == Decider::KillSwitch {
-        Some("the kill switch is on")
+        Some("the bypass is on")
     } else {
         (check.is_uncounted() && !check.is_block()).then_some("an override lifts it")
     };

@@ -666,7 +666,7 @@ fn row_warnings(rows: &[Row<'_>]) -> Vec<String> {
         let names = BTreeSet::from_iter(uncounted.map(Row::key_name));
         let names = Vec::from_iter(names.into_iter().take(MAX_NAMED)).join(", ");
         warnings.push(format!(
-            "admitted checks whose units are missing: {count}; the kill switch, shadow mode, an `unlimited` \
+            "admitted checks whose units are missing: {count}; the bypass, shadow mode, an `unlimited` \
              override or a fallback let them pass uncounted, such as for {names}"
         ));
     }

@@ -174,7 +174,7 @@ fn problem_of(adjustment: Adjustment, error: ActionError) -> Problem {
     let problem = error.to_string();
     match error {
         ActionError::Used => {
-            let expected = "an id that has not been settled, refunded or reported";
+            let expected = "an ID that has not been settled, refunded or reported";
             Problem::of(
                 StatusCode::CONFLICT,
                 Fault::new(adjustment.id_field(), problem, expected),
@@ -192,7 +192,7 @@ fn problem_of(adjustment: Adjustment, error: ActionError) -> Problem {
 }
 
 fn unknown_receipt(adjustment: Adjustment, problem: String) -> Problem {
-    let expected = "an unexpired id from this cluster; ids last for their longest window or `ttl_ms`, at most an hour";
+    let expected = "an unexpired ID from this cluster; decision IDs last for their longest window or `ttl_ms`, at most an hour";
     Problem::of(
         StatusCode::NOT_FOUND,
         Fault::new(adjustment.id_field(), problem, expected),

@@ -124,7 +124,7 @@ fn take_member(body: &mut Bytes) -> Result<Member, String> {
     let mut lines = [EMPTY_HEADER; MAX_HEADERS];
     let mut head = httparse::Request::new(&mut lines);
     let Status::Complete(start) = head.parse(body).map_err(|error| error.to_string())? else {
-        return Err("the head is incomplete".to_owned());
+        return Err("the request headers are incomplete".to_owned());
     };
     let endpoint = match (head.method, head.path) {
         (Some("POST"), Some(target)) => endpoint_of(target),

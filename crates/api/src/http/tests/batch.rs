@@ -135,7 +135,7 @@ async fn a_malformed_or_long_batch_decides_nothing() {
     for (rest, cause) in [
         (
             "POST /v1/check HTTP/1.1\r\n",
-            "request 2: the head is incomplete",
+            "request 2: the request headers are incomplete",
         ),
         (
             "POST /v1/check HTTP/1.1\r\n\r\n{}",

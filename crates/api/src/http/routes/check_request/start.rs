@@ -185,7 +185,7 @@ fn unfolded_key_warning(
         .filter(|it| it.key_parts().flatten().any(|name| name == "path"));
     let limit = by_path.find(|it| it.matches(attributes))?;
     let text = format!(
-        "limit `{}/{}` counts by `path`, so each spelling that your router accepts gets its own counter; \
+        "limit `{}/{}` counts by `path`, so each form of a path that your router accepts gets its own counter; \
          set {settings} in [attributes]",
         limit.policy(),
         limit.name(),

@@ -328,7 +328,7 @@ async function loadEvents() {
 
 /** @param {{message: string}[]} advice */
 function showAdvice(advice) {
-  const texts = advice.slice(0, SHOWN.advice).map(({ message }) => `Advice: ${message}.`);
+  const texts = advice.slice(0, SHOWN.advice).map(({ message }) => `Info: ${message}.`);
   if (advice.length > SHOWN.advice) texts.push(`“tollgate status” lists ${advice.length - SHOWN.advice} more.`);
   reconcile(byId("advice"), texts.map((text, index) => withId(index, element("li", text))));
   byId("advice").hidden = !advice.length;
