@@ -120,6 +120,7 @@ def test_the_contracts_commands_start_nodes_for_the_cases(tmp_path):
     with process(command, cwd=tmp_path, stdout=subprocess.PIPE, env=shell_environment(TMPDIR=str(tmp_path))) as dev:
         url = json.loads(dev.stdout.readline())["nodes"][0]["http"]
         assert (tmp_path / "cases.toml").read_text() == "\n".join(CASES["policies"]) + "\n"
-        assert not Client(url, timeout=PATIENCE).check({}, policy="jobs", peek=True).unavailable
+        policy = CASES["requests"][0]["policy"]
+        assert not Client(url, timeout=PATIENCE).check({}, policy=policy).unavailable
         dev.terminate()
         dev.wait()
