@@ -18,6 +18,10 @@ mod top;
 
 use std::{env, path::PathBuf};
 
+/// Debian's libfaketime, for `LD_PRELOAD`. Its wrapper `faketime` forks, so that signals would miss the node, and fails if
+/// a killed process with the same id has left its semaphore.
+const FAKETIME_LIBRARY: &str = "/usr/$LIB/faketime/libfaketimeMT.so.1";
+
 /// Finds a program on `PATH`, or fails the test.
 pub(crate) fn program(name: &str) -> PathBuf {
     env::split_paths(&env::var_os("PATH").unwrap_or_default())

@@ -45,10 +45,10 @@ class Business:
 
     @contextmanager
     def running(self, time=NOVEMBER):
-        # `faketime` would fork, so that the signal missed the node.
-        library = subprocess.check_output(["faketime", "-m", "now", "printenv", "LD_PRELOAD"])
+        # The wrapper `faketime` forks, and fails on the semaphore of a killed process with its id.
+        library = "/usr/$LIB/faketime/libfaketimeMT.so.1"
         clock = {"FAKETIME": f"@{time}", "FAKETIME_DONT_FAKE_MONOTONIC": "1", "TZ": "UTC"}
-        environment = {**os.environ, **clock, "LD_PRELOAD": library.strip()}
+        environment = {**os.environ, **clock, "LD_PRELOAD": library}
         command = [binary(), "node", "--config=node.toml", f"--http=127.0.0.1:{self.port}"]
         command.append(f"--quic=127.0.0.1:{free_port()}")
         with process(command, cwd=self.folder, env=environment) as node:

@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt as _};
 
-use super::program;
+use super::FAKETIME_LIBRARY;
 use crate::{
     harness::{run, text},
     monitoring::warnings::{start, until_no_warning, until_ready, until_warned},
@@ -12,10 +12,9 @@ use crate::{
 #[ignore = "needs faketime"]
 fn a_wrong_clock_is_named_by_other_members_and_by_a_change() {
     let mut dev = start();
-    // `faketime` would fork, so that signals missed the node. A static binary would ignore the library.
+    // A static binary would ignore the library.
     let script = format!(
-        "#!/bin/sh\nLD_PRELOAD=$('{}' -m now printenv LD_PRELOAD) FAKETIME=+30m FAKETIME_DONT_FAKE_MONOTONIC=1 exec '{}' \"$@\"\n",
-        program("faketime").display(),
+        "#!/bin/sh\nLD_PRELOAD='{FAKETIME_LIBRARY}' FAKETIME=+30m FAKETIME_DONT_FAKE_MONOTONIC=1 exec '{}' \"$@\"\n",
         env!("CARGO_BIN_EXE_tollgate")
     );
     let wrapper = dev.folder.join("fast-clock");

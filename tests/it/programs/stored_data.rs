@@ -10,7 +10,7 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::program;
+use super::{FAKETIME_LIBRARY, program};
 use crate::harness::{Host, host::succeeded};
 
 const FIRST_WITH_PERSISTENCE: u32 = 2;
@@ -65,15 +65,11 @@ fn archive(minor: u32) -> PathBuf {
 
 /// The command of a node whose clock shows a minute after this Unix time.
 fn node_at(host: &Host, unix_seconds: u64) -> Command {
-    // `faketime` would fork, so that signals missed the node.
-    let mut faketime = Command::new(program("faketime"));
-    faketime.args(["-m", "now", "printenv", "LD_PRELOAD"]);
-    let library = succeeded(&faketime.output().unwrap());
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
     let offset = (unix_seconds + 60).cast_signed() - now.cast_signed();
     let mut command = host.command("node --config node.toml");
     command
-        .env("LD_PRELOAD", library.trim())
+        .env("LD_PRELOAD", FAKETIME_LIBRARY)
         .env("FAKETIME", format!("{offset:+}"))
         .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
     command
