@@ -24,11 +24,13 @@ pub(super) struct RawAttributes {
 }
 
 impl RawAttributes {
-    /// The settings that name attributes.
-    pub(super) fn lists(&self) -> impl Iterator<Item = &Spanned<Names>> {
-        [&self.ignore_case, &self.trim, &self.mask, &self.unmask]
-            .into_iter()
-            .flatten()
+    /// The settings that name attributes whose values they change.
+    pub(super) fn normalizing_lists(&self) -> impl Iterator<Item = &Spanned<Names>> {
+        self.ignore_case.iter().chain(&self.trim)
+    }
+
+    pub(super) fn masking_lists(&self) -> impl Iterator<Item = &Spanned<Names>> {
+        self.mask.iter().chain(&self.unmask)
     }
 
     /// Returns `rules` with the fields of this table replaced.

@@ -66,9 +66,18 @@ impl<'a> Linter<'a> {
         policies: impl IntoIterator<Item = &'p Policy>,
     ) {
         let used: BTreeSet<_> = policies.into_iter().flat_map(Policy::attributes).collect();
-        for list in settings.lists() {
+        for list in settings.normalizing_lists() {
             for name in &list.get_ref().0 {
                 self.warn(&list.span(), "attributes", unused_name(name, &used));
+            }
+        }
+        // The whole query is masked by the names of its parameters.
+        let uses_whole_query = used.iter().any(|name| *name == "url.query");
+        for list in settings.masking_lists() {
+            for name in &list.get_ref().0 {
+                if !(uses_whole_query && name.starts_with("query.")) {
+                    self.warn(&list.span(), "attributes", unused_name(name, &used));
+                }
             }
         }
     }

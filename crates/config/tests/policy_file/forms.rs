@@ -339,6 +339,22 @@ fn a_stated_limit_of_unlimited_gets_the_line_that_allows_it() {
 }
 
 #[test]
+fn a_parameter_of_the_whole_query_can_be_masked_or_unmasked() {
+    for (key, setting, count) in [
+        ("url.query", "mask", 0),
+        ("url.query", "unmask", 0),
+        ("url.query", "trim", 1),
+        ("path", "unmask", 1),
+    ] {
+        let lines = format!("key = ['{key}']\n[attributes]\n{setting} = ['query.page']");
+        let unused = warnings(MINUTE, &lines)
+            .into_iter()
+            .filter(|warning| warning.contains("no limit uses"));
+        assert_eq!(unused.count(), count, "{lines}");
+    }
+}
+
+#[test]
 fn a_route_matches_one_segment_for_each_parameter() {
     let key = |route: &str, more: &str, check: &str| {
         let lines = format!("{MINUTE}\nmatch.route = '{route}'\nkey = ['route.id']\n{more}");
