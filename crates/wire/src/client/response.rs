@@ -88,11 +88,11 @@ pub enum Rejection {
     Forbidden,
     /// The node cannot use the receipt. HTTP responds with 404.
     #[error(
-        "the receipt is invalid or expired, or comes from another cluster or another node's fallback"
+        "the decision ID is invalid or expired, or comes from another cluster or another node's fallback"
     )]
     UnknownReceipt,
     /// The receipt is spent. HTTP responds with 409.
-    #[error("the receipt has already been settled, refunded or reported")]
+    #[error("the decision ID has already been settled, refunded or reported")]
     ReceiptUsed,
 }
 
