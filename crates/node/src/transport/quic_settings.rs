@@ -77,7 +77,12 @@ pub(super) fn server(
     clock: &TokioClock,
 ) -> ServerConfig {
     let mut config = ServerConfig::new(Arc::new(tls), Arc::new(token_key));
-    config.transport_config(Arc::new(transport()));
+    let mut settings = transport();
+    // A delayed acknowledgement wakes both sides again, when their caches are cold.
+    let mut acknowledgements = AckFrequencyConfig::default();
+    acknowledgements.ack_eliciting_threshold(VarInt::from_u32(0));
+    settings.ack_frequency_config(Some(acknowledgements));
+    config.transport_config(Arc::new(settings));
     config.migration(false);
     config.retry_token_lifetime(RETRY_TOKEN_LIFETIME);
     config.max_incoming(MAX_INCOMING);

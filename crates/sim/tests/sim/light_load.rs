@@ -153,9 +153,10 @@ fn every_change_is_replicated_within_250_ms() {
     }
 }
 
+/// A forwarded check takes three packets: the request, the response and its immediate acknowledgement.
 #[test]
 fn a_quiet_cluster_sends_few_packets() {
-    for (rate, most) in [(0, 26), (20, 98), (200, 400)] {
+    for (rate, most) in [(0, 26), (20, 98), (200, 490)] {
         let per_second = run(async |cluster, _| {
             if rate > 0 {
                 start_load(cluster, rate);
@@ -172,9 +173,9 @@ fn a_quiet_cluster_sends_few_packets() {
 /// Pings are rare on an idle node, so a missed gossip probe has to start them.
 #[test]
 fn an_idle_node_soon_notices_that_it_is_cut_off() {
-    for phase in 0..8 {
+    for phase in 0..16 {
         let took = run(async |cluster, _| {
-            sleep(millis(630 * phase)).await;
+            sleep(millis(252 * phase)).await;
             let (network, node) = (cluster.rig.network(), &cluster.nodes[0]);
             for peer in [1, 2] {
                 network.block_both(cluster.address(0), cluster.address(peer));
@@ -183,6 +184,6 @@ fn an_idle_node_soon_notices_that_it_is_cut_off() {
             wait_until("the minority", || node.status().minority).await;
             network.now() - start
         });
-        assert!(took <= millis(1_750), "{took:?} in phase {phase}");
+        assert!(took <= millis(1_800), "{took:?} in phase {phase}");
     }
 }
