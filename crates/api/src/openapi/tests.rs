@@ -135,12 +135,15 @@ async fn the_document_and_the_router_have_the_same_endpoints() {
     }
 }
 
-/// The names that start with `tollgate-` in the string literals of a folder's sources, without tests.
+/// The names that start with `tollgate-` in the string literals of a folder's sources, without tests and the document.
 fn headers_in_sources(folder: &Path) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
-        if path.file_stem().is_some_and(|stem| stem == "tests") {
+        if path
+            .file_stem()
+            .is_some_and(|stem| stem == "tests" || stem == "openapi")
+        {
             continue;
         }
         if path.is_dir() {
