@@ -226,8 +226,8 @@ pub(crate) struct BenchArguments {
     /// Concurrent checks per connection (QUIC only)
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=4096))]
     pub(crate) in_flight: u16,
-    /// Checks per second (HTTP only; default: as fast as the node responds, or 200 with --verdict)
-    #[arg(long, conflicts_with = "quic", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    /// Checks per second, one at a time on each connection (default: as fast as the node responds, or 200 with --verdict)
+    #[arg(long, conflicts_with = "in_flight", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) rate: Option<u32>,
     /// Test duration in seconds, by default 30 with --verdict
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=3600))]
@@ -246,6 +246,7 @@ pub(crate) struct BenchArguments {
 #[derive(Debug, Args)]
 #[command(mut_arg("to", |flag| flag.help(ONE_NODE)))]
 #[command(mut_arg("token_file", |flag| flag.help(READ_TOKEN)))]
+#[expect(clippy::struct_excessive_bools, reason = "they are flags")]
 pub(crate) struct StatusArguments {
     #[command(flatten)]
     pub(crate) connection: ConnectionArguments,

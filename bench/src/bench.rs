@@ -256,6 +256,7 @@ fn quic_load(
         bodies: bodies.collect::<anyhow::Result<_>>()?,
         connections: if is_lone { 1 } else { QUIC_CONNECTIONS },
         in_flight: if is_lone { 1 } else { QUIC_IN_FLIGHT },
+        per_second: None,
         answers: Answers::Decisions,
         volume: Volume::Requests(0),
     })

@@ -164,6 +164,7 @@ fn quic_load(address: SocketAddr, arguments: &BenchArguments) -> Result<QuicLoad
         bodies: Arc::from(bodies.map_err(|error| refused(&error))?),
         connections: usize::from(arguments.connections.unwrap_or(1)),
         in_flight: usize::from(arguments.in_flight),
+        per_second: arguments.rate,
         answers: Answers::Decisions,
         volume: Volume::For(std::time::Duration::from_secs(arguments.seconds.into())),
     })

@@ -15,6 +15,7 @@ use tollgate_wire::{
 
 use super::{
     Latencies, LoadError, Report, Volume, clock,
+    pace::Pace,
     tally::{Inspected, Tally},
 };
 
@@ -37,6 +38,8 @@ pub struct QuicLoad {
     pub connections: usize,
     /// The number of frames in flight on each connection.
     pub in_flight: usize,
+    /// The rate of all connections together, each with one frame in flight. `None` sends as fast as the server responds.
+    pub per_second: Option<u32>,
     /// The kind of response to expect.
     pub answers: Answers,
     /// When the load ends.
@@ -68,17 +71,20 @@ pub async fn run_quic(load: QuicLoad) -> Result<Report, LoadError> {
     let tally = Tally::start(load.volume, latencies);
     let mut connections = JoinSet::new();
     let stride = (load.bodies.len() / load.connections.max(1)).max(1);
-    for (number, connection) in connected.into_iter().enumerate() {
+    let in_flight = load.per_second.map_or(load.in_flight, |_| 1);
+    let turns = u32::try_from(load.connections).unwrap_or(u32::MAX);
+    for ((number, connection), turn) in connected.into_iter().enumerate().zip(0..) {
         let (bodies, tally) = (Arc::clone(&load.bodies), tally.clone());
         let pipeline = Pipeline {
             bodies,
             next_body: number * stride,
             next_id: 0,
-            sent_at: vec![None; load.in_flight],
-            free: (0..load.in_flight).rev().collect(),
+            sent_at: vec![None; in_flight],
+            free: (0..in_flight).rev().collect(),
             answers: load.answers,
         };
-        connections.spawn(drive(connection, pipeline, tally));
+        let pace = load.per_second.map(|rate| Pace::new(rate, (turn, turns)));
+        connections.spawn(drive(connection, pipeline, pace, tally));
     }
     while let Some(ended) = connections.join_next().await {
         ended.map_err(std::io::Error::other)??;
@@ -138,6 +144,7 @@ pub async fn raw_answer(
 async fn drive(
     connection: Connection,
     mut pipeline: Pipeline,
+    mut pace: Option<Pace>,
     tally: Tally,
 ) -> Result<(), LoadError> {
     let (mut send, mut receive) = connection.open_bi().await?;
@@ -145,6 +152,11 @@ async fn drive(
     let mut unsent = Vec::with_capacity(READ_BYTES);
     let mut now = clock::now();
     loop {
+        if let Some(pace) = &mut pace
+            && pipeline.is_idle()
+        {
+            now = pace.next().await;
+        }
         pipeline.fill(&mut unsent, &tally, now);
         if pipeline.is_idle() {
             // Every request has its response. Dropping the endpoint closes the stream.
