@@ -17,26 +17,19 @@ from pathlib import Path
 from statistics import median, quantiles
 
 import compare
-from compare import KEY, Server
+from compare import Server
 from harness import fleet, servers
 
 Side = Callable[[], AbstractContextManager[list[Server]]]
 # The most nodes that `tollgate dev` of 0.10.0 starts with default settings.
 MAX_DEV_NODES = 5
-INTERFACES: dict[str, Callable[[servers.Cluster], Server]] = {
-    "check": partial(compare.first_node, request=compare.check()),
-    "check-request": partial(compare.first_node, request=compare.CHECK_REQUEST),
-    "forward-auth": partial(compare.first_node, request=compare.FORWARD_AUTH),
-    "batch": partial(compare.first_node, request=compare.post("/v1/checks", {"checks": [{"attributes": {"ip": KEY}}] * 4})),
-    "redis": compare.redis_port,
-}
 
 
 @contextmanager
 def nodes(binary: str, count: int, options: argparse.Namespace) -> Iterator[list[Server]]:
     if count <= MAX_DEV_NODES:
         with servers.with_quota(binary, count, options.cpus, compare.policies()) as cluster:
-            yield [INTERFACES[options.interface]({"nodes": [node]}) for node in cluster["nodes"]]
+            yield [compare.first_node({"nodes": [node]}, compare.check()) for node in cluster["nodes"]]
         return
     with fleet.empty_fleet(binary, options.cpus, "[persistence]\n") as large:
         (large.folder / "policies.toml").write_text(compare.policies())
@@ -127,7 +120,6 @@ def main() -> None:
     parser.add_argument("--rates", type=int, nargs="+", default=[0, 20, 200, 2000], help="checks per second")
     parser.add_argument("--cpus", type=int, default=2, help="CPUs of each node")
     parser.add_argument("--nodes", type=int, nargs="+", default=[1, 3], help="the sizes to compare with --earlier")
-    parser.add_argument("--interface", choices=INTERFACES, default="check", help=f"for up to {MAX_DEV_NODES} nodes")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=int, default=5, help="length of each measurement, after its warm-up")
     options = parser.parse_args()

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from http.client import HTTPConnection
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,8 @@ PORT = 17600
 SEEDS = 3
 LIMIT = 20
 HANG_SECONDS = 300
+# The second byte of each fleet's addresses. Starting at the process id keeps two runs apart.
+NETWORKS = (64 + number % 128 for number in count(os.getpid()))
 POLICIES = f'[[limit]]\nname = "quota"\nkey = ["user"]\nlimit = {LIMIT}\nwindow = "1h"\nhard = true\n'
 
 
@@ -59,24 +62,28 @@ class Member:
 class Fleet:
     def __init__(self, binary: str, folder: Path, cpus: list[int], settings: str) -> None:
         self.binary, self.folder, self.cpus, self.settings = binary, folder, cpus, settings
+        self.network = next(NETWORKS)
         self.members: dict[int, Member] = {}
         self.processes: list[subprocess.Popen[bytes]] = []
         subprocess.run([binary, "keygen", f"--out={folder / 'secret'}"], check=True, capture_output=True)
         (folder / "policies.toml").write_text(POLICIES)
+
+    def host(self, number: int) -> str:
+        return f"127.{self.network}.{number // 250}.{number % 250 + 1}"
 
     def start(self, numbers: Iterable[int], binary: str | None = None) -> None:
         for number in numbers:
             config = self.folder / f"n{number}.toml"
             config.write_text(
                 f'node_id = "n{number}"\ndata_dir = "n{number}"\nsecret_file = "secret"\n'
-                f"seeds = {[f'{host(seed)}:{PORT}' for seed in range(SEEDS)]}\n"
-                f'[http]\nlisten = "{host(number)}:{PORT}"\n[quic]\nlisten = "{host(number)}:{PORT}"\n{self.settings}'
+                f"seeds = {[f'{self.host(seed)}:{PORT}' for seed in range(SEEDS)]}\n"
+                f'[http]\nlisten = "{self.host(number)}:{PORT}"\n[quic]\nlisten = "{self.host(number)}:{PORT}"\n{self.settings}'
             )
             with config.with_suffix(".log").open("a") as log:
                 command = pinned(self.cpus, binary or self.binary, "node", f"--config={config}")
                 process = subprocess.Popen(command, stdout=log, stderr=log)
             self.processes.append(process)
-            self.members[number] = Member(host(number), process, Path(log.name))
+            self.members[number] = Member(self.host(number), process, Path(log.name))
 
     def stop(self, numbers: Iterable[int]) -> None:
         stopping = [self.members.pop(number).process for number in numbers]
@@ -119,11 +126,6 @@ class Fleet:
     def removals(self) -> int:
         """How often a node has removed a member that did not leave."""
         return self.logged("a member is gone", "down")
-
-
-def host(number: int) -> str:
-    """The process id keeps two runs apart."""
-    return f"127.{64 + os.getpid() % 128}.{number // 250}.{number % 250 + 1}"
 
 
 @contextmanager

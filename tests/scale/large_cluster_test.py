@@ -18,7 +18,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 
-from harness.fleet import LIMIT, PORT, SEEDS, empty_fleet, host
+from harness.fleet import LIMIT, PORT, SEEDS, empty_fleet
 from harness.servers import is_ready, pinned, wait_until
 from tollgate_ratelimit import Client
 
@@ -233,8 +233,8 @@ class CentralTier(unittest.TestCase):
 
     def start_service(self, fleet):
         """HAProxy stands in for a Kubernetes Service: one address that spreads connections over the ready nodes."""
-        address, config = f"{host(len(fleet.members))}:{PORT}", fleet.folder / "haproxy.cfg"
-        servers = "".join(f"server n{it} {host(it)}:{PORT} check inter 200 fall 1\n" for it in fleet.members)
+        address, config = f"{fleet.host(len(fleet.members))}:{PORT}", fleet.folder / "haproxy.cfg"
+        servers = "".join(f"server n{it} {fleet.host(it)}:{PORT} check inter 200 fall 1\n" for it in fleet.members)
         config.write_text(
             f"global\nmaxconn 3000\nlisten tier\nbind {address}\nbalance roundrobin\noption httpchk GET /readyz\n"
             f"timeout connect 1s\ntimeout client 1m\ntimeout server 1m\n{servers}"
