@@ -5,7 +5,7 @@ use std::{env, fs, path::Path};
 /// Asserts that the page at `path`, relative to the repository, contains exactly `text`.
 /// With `TOLLGATE_WRITE_PAGES=1`, writes the page instead.
 #[track_caller]
-pub fn assert_current(path: &str, text: &str) {
+pub(super) fn assert_current(path: &str, text: &str) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
     if env::var_os("TOLLGATE_WRITE_PAGES").is_some_and(|value| value == "1") {
         fs::write(file, text).expect(path);
