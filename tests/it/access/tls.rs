@@ -87,6 +87,7 @@ fn every_command_works_over_mutual_tls_and_explains_a_failure() {
         ("health", 0, "ready"),
         ("check ip=a", 0, "per-ip"),
         ("status", 0, "1 active"),
+        ("wait", 0, "stable"),
         ("top --count 1", 0, "n1"),
         ("events", 0, "no recent events"),
         ("bans", 0, "no ban is known"),
@@ -144,7 +145,9 @@ fn every_command_works_over_mutual_tls_and_explains_a_failure() {
 }
 
 fn assert_connection_flags(command: &clap::Command) {
-    const PRINT_NO_DATA: [&str; 6] = ["follow", "forget", "reset", "remove", "unblock", "import"];
+    const PRINT_NO_DATA: [&str; 7] = [
+        "wait", "follow", "forget", "reset", "remove", "unblock", "import",
+    ];
     command.get_subcommands().for_each(assert_connection_flags);
     let name = command.get_name();
     let flag = |long| {
