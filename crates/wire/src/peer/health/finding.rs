@@ -126,7 +126,7 @@ warning_kinds! {
     /// A member flagged responses `degraded` in the last minute, as a deploy can briefly do. A
     /// cause that needs you also has a warning.
     Degraded = "degraded", public: true;
-    /// A member with one worker was over 90% busy for ten seconds. Raise `workers`, or add nodes.
+    /// A member with one worker was over 90% busy for ten seconds. Raise `workers` in `node.toml`, or add nodes.
     Saturated = "saturated", public: true;
     /// The cluster has over 120 members. A shared cluster of a few nodes costs less.
     LargeCluster = "large_cluster", public: true;
