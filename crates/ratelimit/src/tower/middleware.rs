@@ -55,6 +55,7 @@ const MAX_TRUSTED_PROXIES: usize = 256;
 ///   without a socket, add axum's layer `MockConnectInfo` after this one.
 /// - Limits see the whole path, also inside `nest`, although `request.uri` in your closures lacks the prefix there.
 ///   `HEAD` counts as `GET`. Of repeated cookies, the last counts.
+/// - Of stacked layers, the strictest supplies the rate limit headers.
 /// - A permit lasts until the end of axum's `Body`; with any other body type, until the response starts.
 ///
 /// # When a node fails
