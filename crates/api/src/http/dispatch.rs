@@ -7,18 +7,18 @@
 use std::{
     error::Error,
     fmt,
-    future::ready,
     pin::Pin,
     sync::{
         Arc, Once,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 use axum::Router;
 use bytes::Bytes;
 use futures_util::TryFutureExt as _;
-use http::{HeaderMap, HeaderName, Method, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderName, Method, Request, Response, StatusCode, Version};
 use http_body_util::BodyExt as _;
 use hyper::{body::Body, service::Service as _};
 use hyper_util::service::TowerToHyperService;
@@ -50,6 +50,8 @@ use crate::{
 
 /// The header of `/readyz` that tells a client whether a late check may still be in this node's queue.
 const BACKLOG: HeaderName = HeaderName::from_static("tollgate-backlog");
+/// How long a rejection waits for the body. It is short, because the caller may have no token.
+const REJECTED_BODY_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The HTTP API of one node, shared by all its listeners.
 pub struct Http<L, O> {
@@ -71,6 +73,21 @@ impl<'h, B> Dispatch<'h, B> {
         handling: impl Future<Output = Result<Response<ResponseBody>, Problem>> + Send + 'h,
     ) -> Self {
         Self::Other(Box::pin(handling.unwrap_or_else(Problem::into_response)))
+    }
+
+    /// Responds to a request that no handler reads. An unread body resets an HTTP/2 stream, and curl 7.88 then reports
+    /// the reset instead of the response.
+    fn rejected(response: Response<ResponseBody>, request: Request<B>) -> Self
+    where
+        B: Body<Data = Bytes> + Send + 'h,
+    {
+        let body = (request.version() == Version::HTTP_2).then(|| request.into_body());
+        Self::Other(Box::pin(async move {
+            if let Some(body) = body {
+                request::discard(body, REJECTED_BODY_TIMEOUT).await;
+            }
+            response
+        }))
     }
 }
 
@@ -182,7 +199,6 @@ impl<L: Limiter, O: Operator> Http<L, O> {
             && endpoint != Endpoint::ForwardAuth
             && self.sees_close(request.headers());
         let dispatch = self.dispatch(endpoint, origin, request, on_close);
-        let dispatch = dispatch.unwrap_or_else(|problem| Dispatch::boxed(ready(Err(problem))));
         async move {
             let waits = matches!(&dispatch, Dispatch::Check(_, _, incoming) if incoming.wait != Ok(Wait::No));
             let _in_progress = match endpoint.is_check() && !waits {
@@ -236,7 +252,7 @@ impl<L: Limiter, O: Operator> Http<L, O> {
         origin: Origin,
         request: Request<B>,
         on_close: OnClose<'h>,
-    ) -> Result<Dispatch<'h, B>, Problem>
+    ) -> Dispatch<'h, B>
     where
         B: Body<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn Error + Send + Sync>>,
@@ -244,11 +260,11 @@ impl<L: Limiter, O: Operator> Http<L, O> {
         let shared = &*self.shared;
         if head::is_refused(&request) {
             let refusing = head::refuse(request, shared.config.body_timeout);
-            return Ok(Dispatch::Other(Box::pin(refusing)));
+            return Dispatch::Other(Box::pin(refusing));
         }
         // A route that the access table lacks is not served.
         if endpoint == Endpoint::Unknown {
-            return Err(unknown_path());
+            return Dispatch::rejected(unknown_path().into_response(), request);
         }
         if endpoint == Endpoint::ForwardAuth {
             let tokens = shared
@@ -259,9 +275,12 @@ impl<L: Limiter, O: Operator> Http<L, O> {
             let config = &shared.config;
             let handling =
                 forward_auth::handle(limiter, config, tokens, origin.peer, request, on_close);
-            return Ok(Dispatch::Other(Box::pin(handling)));
+            return Dispatch::Other(Box::pin(handling));
         }
-        let caller = auth::authorize(shared, endpoint, origin, &request)?;
+        let caller = match auth::authorize(shared, endpoint, origin, &request) {
+            Ok(caller) => caller,
+            Err(problem) => return Dispatch::rejected(problem.into_response(), request),
+        };
         let is_post = request.method() == Method::POST;
         // A caller that has gone reports its count again.
         if is_post && !on_close.is_closed() {
@@ -272,11 +291,11 @@ impl<L: Limiter, O: Operator> Http<L, O> {
                 && self.sees_close(request.headers())
             {
                 let (body, timeout) = (request.into_body(), shared.config.body_timeout);
-                return Ok(Dispatch::boxed(withdrawal::ask_to_resend(body, timeout)));
+                return Dispatch::boxed(withdrawal::ask_to_resend(body, timeout));
             }
             unchecked::report(&*shared.limiter, endpoint, request.headers());
         }
-        Ok(self.choose_handler(endpoint, caller, request, on_close))
+        self.choose_handler(endpoint, caller, request, on_close)
     }
 
     #[inline]
@@ -332,7 +351,7 @@ impl<L: Limiter, O: Operator> Http<L, O> {
                 | Endpoint::Checks
                 | Endpoint::CheckRequest,
                 false,
-            ) => Dispatch::boxed(ready(Ok(only_post_allowed(request.method())))),
+            ) => Dispatch::rejected(only_post_allowed(request.method()), request),
             (_, _) => {
                 request.extensions_mut().insert(caller);
                 Dispatch::Other(Box::pin(self.route(endpoint, request)))

@@ -1,17 +1,26 @@
 //! HTTP/2 with prior knowledge, on the same listener as HTTP/1.
 
+use std::{convert::Infallible, time::Duration};
+
 use bytes::Bytes;
-use http::{Method, Request};
-use http_body_util::{BodyExt as _, Full};
-use hyper::client::conn::http2;
+use futures_util::stream;
+use http::{Method, Request, Version};
+use http_body_util::{BodyExt as _, Full, StreamBody};
+use hyper::{body::Frame, client::conn::http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    time::timeout,
+    time::{Instant, sleep_until, timeout},
 };
 
-use super::sockets::{BODY, DEADLINE, Server, short};
-use crate::http::HttpConfig;
+use super::{
+    Tester,
+    sockets::{BODY, DEADLINE, Server, short},
+};
+use crate::{
+    front_end::{Origin, Reach},
+    http::{HttpConfig, withdrawal::OnClose},
+};
 
 #[tokio::test]
 async fn checks_are_answered_over_http_2() {
@@ -130,4 +139,35 @@ async fn http_2_accepts_headers_as_large_as_http_1_does() {
         .body(Full::<Bytes>::default());
     let response = timeout(DEADLINE, sender.send_request(request.unwrap())).await;
     assert_eq!(response.unwrap().unwrap().status(), 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rejection_over_http_2_waits_briefly_for_the_body() {
+    let tester = Tester::new();
+    for (method, path, status) in [
+        (Method::PUT, "/v1/switches/kill", 401),
+        (Method::POST, "/v1/absent", 404),
+        (Method::PUT, "/v1/check", 405),
+    ] {
+        for (version, body_after_ms, response_after_ms) in [
+            (Version::HTTP_2, 20, 20),
+            (Version::HTTP_2, 60_000, 100),
+            (Version::HTTP_11, 20, 0),
+        ] {
+            let start = Instant::now();
+            let body = StreamBody::new(stream::once(async move {
+                sleep_until(start + Duration::from_millis(body_after_ms)).await;
+                Ok::<_, Infallible>(Frame::data(Bytes::from_static(b"{}")))
+            }));
+            let request = Request::builder().method(&method).uri(path);
+            let request = request.version(version).body(body).unwrap();
+            let origin = Origin::new(Reach::Network, None);
+            let response = tester
+                .http
+                .handle(origin, request, OnClose::default())
+                .await;
+            assert_eq!(response.status(), status);
+            assert_eq!(start.elapsed().as_millis(), response_after_ms, "{path}");
+        }
+    }
 }
