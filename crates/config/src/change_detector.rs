@@ -16,6 +16,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rustix::fs::{Mode, OFlags};
+
 /// The longest tick of a file system's timestamps, which is FAT's.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
@@ -60,10 +62,10 @@ impl ChangeDetector {
             return false;
         };
         versions.iter().all(|(path, version)| {
-            let is_same = |metadata| Version::of(metadata) == Some(*version);
-            // NFS may answer `stat` from its cache until the file is opened. Opening a pipe would block.
-            is_same(fs::metadata(path))
-                && is_same(File::open(path).and_then(|file| file.metadata()))
+            // NFS may answer `stat` from its cache until the file is opened. A pipe in its place must not block.
+            let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+            let file = rustix::fs::open(path, flags, Mode::empty());
+            file.is_ok_and(|file| Version::of(File::from(file).metadata()) == Some(*version))
         })
     }
 }
