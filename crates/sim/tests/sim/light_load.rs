@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::sleep;
 use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{
-    Process, Simulation,
+    LinkConditions, Process, Simulation,
     rig::{Rig, Seat, Settings},
 };
 
@@ -168,6 +168,29 @@ fn a_quiet_cluster_sends_few_packets() {
         });
         assert!(per_second <= most, "{per_second} at {rate} checks a second");
     }
+}
+
+/// With 2% loss, 4% of the checks lose their request or their response. Most get it again before they would fail over.
+#[test]
+fn a_lost_packet_is_soon_repeated() {
+    let slow = run(async |cluster, _| {
+        let network = cluster.rig.network();
+        network.set_conditions(LinkConditions {
+            loss_per_mille: 20,
+            ..LinkConditions::default()
+        });
+        let mut slow = 0;
+        for number in 0..1_000 {
+            let key = cluster.value_at(1, "user", 100 * number);
+            let start = network.now();
+            let decision = ask(&cluster.nodes[0], &[("user", &key)], 1).await;
+            assert!(decision.is_allowed());
+            slow += usize::from(network.now() - start > millis(20));
+            sleep(millis(30)).await;
+        }
+        slow
+    });
+    assert!(slow <= 15, "{slow} of 1,000 checks took over 20 ms");
 }
 
 /// Pings are rare on an idle node, so a missed gossip probe has to start them.
