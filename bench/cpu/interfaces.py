@@ -39,7 +39,7 @@ def over_tcp(open_port: Callable[[servers.Cluster], Server]) -> Load:
 def over_quic(cluster: servers.Cluster, rate: int | None, seconds: int) -> object:
     target = servers.quic_options(cluster["nodes"][0]["quic"], Path(cluster["dir"]))
     pace = [f"--rate={rate}", "--connections=1"] if rate else []
-    return servers.load(cluster["client"], "bench", *target, *pace, f"--clients={compare.KEYS}", f"--seconds={seconds}")
+    return servers.load(cluster["client"], "bench", "--allow-billed", *target, *pace, f"--clients={compare.KEYS}", f"--seconds={seconds}")
 
 
 INTERFACES: dict[str, Load] = {
