@@ -384,6 +384,7 @@ ENFORCEMENT = [
         having("X-Plan: free", 200, 200, 429) + having("X-Plan: pro", 200),
         events=45,
     ),
+    # As with `time_zone`, this shows only that a limit with the field still applies.
     Row("tolerance", [f"tolerance = 0.1; {ONCE}"], plain(200, 429)),
     Row(
         "fallback",

@@ -180,6 +180,7 @@ class Calls:
                 # Only the node whose fallback decided a check knows its ID.
                 if result and result[1][0] < 500 and result[1][0] != 404:
                     break
+        # A 404 does not count, because an expired ID of a limit without metering also gets one.
         if corrects_bill and (result is None or result[1][0] in (401, 403, 503)):
             self.transport.tally.add_undelivered(1)
         if result is None or (result[1][0] >= 500 and path + request in uses):

@@ -14,6 +14,8 @@ const MIN_SKIPPED: u64 = 100;
 /// The share of checks from one private address that suggests a proxy.
 const PROXY_PERCENT: usize = 90;
 
+/// Members remember only in memory which limits have applied. When one restarts, skipped checks count again for the
+/// limits that had applied only there.
 pub(super) fn skipped_limits(reports: &[(String, HealthReport)]) -> Vec<ClusterWarning> {
     let applied: BTreeSet<_> = reports.iter().flat_map(|(_, it)| &it.applied).collect();
     let skipping = reports.iter().flat_map(|(_, it)| &it.skipping);

@@ -20,6 +20,8 @@
 //! | A node is in a minority, which affects all its keys | Within a minute of regaining the majority. If that takes over four minutes and no lost id or address returns, after a day |
 //! | A standby or a fallback counted the key | Within a minute of the last such charge. If that standby has crashed, a minute later in a settled cluster, and otherwise after an hour |
 //!
+//! Rarely, a planned handoff also leaves a second series in a few slots, until the cluster has settled.
+//!
 //! In the first two cases, a node of the majority also compacts as soon as it would otherwise evict. Once it evicts
 //! anyway, it exempts protected quotas and bans, and the limits that hold less than an equal share of the rest.
 //!

@@ -1,6 +1,6 @@
 //! The records that a node saves to disk, and the recovery status that it sends to its followers.
 //!
-//! Both layouts are stored formats: see `docs/internals/architecture.md`.
+//! Both layouts are stored formats: see `docs/internals/stored-format.md`.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,6 @@
 //! What a node costs while it receives no checks.
+//!
+//! The bound on memory is for the release's binary, so set `TOLLGATE_BINARY` to it.
 
 use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
 

@@ -1,7 +1,8 @@
 //! Nothing leaks under steady load while one node is killed every minute. The other nodes' memory and open files stay
 //! level, and no count or permit remains at the end.
 //!
-//! The default run takes a minute. `SOAK_MINUTES=10 SOAK_RATE=10000 cargo test --test it soak -- --nocapture`
+//! The default run takes a minute. The command
+//! `SOAK_MINUTES=10 SOAK_RATE=9000 cargo test --release --test it soak -- --ignored --nocapture`
 //! runs longer, at half the capacity of two cores.
 
 use std::{
