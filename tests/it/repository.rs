@@ -8,4 +8,5 @@ pub(crate) mod manifests;
 mod monitoring_pages;
 mod readme;
 mod reference_tables;
+mod rust_examples;
 mod tidy;
