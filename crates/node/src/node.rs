@@ -114,7 +114,8 @@ impl Node {
         now: Nanos,
         request: &CheckRequest<'_>,
     ) -> Result<NowOrLater<Decision>, CheckError> {
-        let applied = self.entry_node.select(now, request)?;
+        let selected = self.entry_node.select(now, request);
+        let applied = selected.or_else(|error| self.entry_node.excuse(error))?;
         if let Call::Report(status) = request.call {
             return Ok(self.report_response(now, request, status, applied));
         }

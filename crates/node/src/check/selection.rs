@@ -88,6 +88,17 @@ impl EntryNode {
         Ok(selected)
     }
 
+    /// Selects no limits for a check with a missing or invalid attribute, if a switch says that nothing is refused.
+    /// Proxies and middleware would turn the error into a refusal.
+    #[cold]
+    pub(crate) fn excuse(&self, error: CheckError) -> Result<Vec<LimitCheck>, CheckError> {
+        let refuses_nothing = self.switches.is_killed() || self.switches.is_shadow();
+        match refuses_nothing && error.faulty_attribute().is_some() {
+            true => Ok(Vec::new()),
+            false => Err(error),
+        }
+    }
+
     /// Selects a policy's limits under the overrides. Unlimited limits and the block, which have no
     /// counter to decide on, come last.
     #[inline]

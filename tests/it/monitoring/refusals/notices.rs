@@ -29,6 +29,8 @@ const OPTIONS: DevOptions<'static> = DevOptions {
         { policy = 'text', name = 'a', limit = 0, window = '1h' },
         { policy = 'page', name = 'a', limit = 0, window = '1h' },
         { policy = 'plain', name = 'a', limit = 0, window = '1h' },
+        { policy = 'live', name = 'a', key = ['query.user'], cost = 'query.n', required = true, limit = 9, window = '1h' },
+        { policy = 'trial', name = 'a', key = ['query.user'], cost = 'query.n', required = true, limit = 9, window = '1h', shadow = true },
     ]"#,
     more: &PATIENT,
 };
@@ -156,6 +158,35 @@ fn each_kind_of_refusal_has_the_message_and_a_page() {
         ),
     ] {
         assert_notice(&cluster, target, error, heading, advice);
+    }
+}
+
+#[test]
+fn shadow_mode_and_the_bypass_admit_invalid_requests() {
+    let cluster = Dev::start(&OPTIONS);
+    let assert_admits = |policy: &str, expected: bool| {
+        for target in ["/?n=1", "/?user=a", "/?user=a&n=x", "/?user=a&user=b&n=1"] {
+            let response = proxied(&cluster, &["GET"], &format!("{policy}{target}"), "*/*");
+            let status = if expected { 200 } else { 429 };
+            assert!(
+                response.starts_with(&format!("HTTP/1.1 {status}")),
+                "{policy}{target}: {response}"
+            );
+            let decision = described(&cluster, policy, target, "*/*");
+            assert_eq!(decision["allowed"], expected, "{policy}{target}");
+        }
+        let check = json!({"policy": policy, "attributes": {}});
+        let response = cluster.node(0).post("/v1/check", check.to_string());
+        assert_eq!(response.unwrap().status, if expected { 200 } else { 400 });
+    };
+    assert_admits("live", false);
+    assert_admits("trial", true);
+    for switch in ["kill", "shadow"] {
+        for (state, admits) in [("on", true), ("off", false)] {
+            let line = format!("switch {switch} {state} --to {}", cluster.nodes[0].http);
+            assert_exit(&cluster.folder, &line, 0, "");
+            assert_admits("live", admits);
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Decides whether a check skips a limit or is an error, if it lacks an attribute or has an invalid value.
 //!
-//! A limit in the policy file is *optional* unless the file marks it as `required`. This matters when a check's
-//! attributes are incomplete:
+//! A limit in the policy file is *optional* unless the file marks it as `required`. In shadow mode it is always
+//! optional, because it must refuse nothing. This matters when a check's attributes are incomplete:
 //!
 //! | The check | Optional limit | Any other limit |
 //! | --- | --- | --- |
@@ -39,7 +39,7 @@ pub(super) enum OnMissing {
 impl OnMissing {
     pub(super) const fn of(origin: Origin, spec: &LimitSpec) -> Self {
         match origin {
-            Origin::Configured if spec.required => Self::RejectAsRequired,
+            Origin::Configured if spec.required && !spec.shadow => Self::RejectAsRequired,
             Origin::Configured => Self::Skip,
             Origin::InlineOrInternal => Self::RejectAsEmptyKey,
         }
@@ -161,15 +161,15 @@ impl Limit {
     /// Handles an invalid value: returns `error`, except in one case.
     ///
     /// A reverse proxy may send a check for each request that it receives. If that check fails, the proxy refuses the
-    /// end user's request. A limit in *shadow mode* is meant to observe traffic without refusing any. So if such a
-    /// limit is optional, it is skipped for a proxy's check instead.
+    /// end user's request. A limit in *shadow mode* is meant to observe traffic without refusing any, so it is
+    /// skipped for a proxy's check instead.
     pub(super) fn on_invalid_value(
         &self,
         error: CheckError,
         tier: &TierRules,
         attributes: &Attributes<'_>,
     ) -> Result<Option<CounterRequest>, CheckError> {
-        if tier.is_shadow() && self.is_optional() && attributes.are_proxied() {
+        if tier.is_shadow() && attributes.are_proxied() {
             self.record_skip(error.faulty_attribute().unwrap_or_default(), attributes);
             return Ok(None);
         }
