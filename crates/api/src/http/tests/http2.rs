@@ -142,6 +142,7 @@ async fn http_2_accepts_headers_as_large_as_http_1_does() {
 }
 
 #[tokio::test(start_paused = true)]
+#[expect(clippy::disallowed_methods, reason = "the clock is paused")]
 async fn a_rejection_over_http_2_waits_briefly_for_the_body() {
     let tester = Tester::new();
     for (method, path, status) in [
