@@ -271,8 +271,8 @@ fn policies_check_explains_how_each_limit_applies() {
     for line in [
         "api/tiers: skipped: its tier is unlimited",
         "cost: 0: admitted, not counted; counter: one for all",
-        "api/bad-logins: rejects the check as invalid: limit `bad-logins` requires attribute `user`",
-        "api/open: skipped: key attribute user is absent",
+        "api/bad-logins: skipped: key attribute user is absent",
+        "api/open: rejects the check as invalid: limit `open` requires attribute `user`",
     ] {
         assert!(
             message.contains(&format!("{line}\n")),
@@ -345,6 +345,7 @@ shadow = true
 policy = "api"
 name = "open"
 key = ["user"]
+required = true
 algorithm = "concurrency"
 limit = 3
 ttl = "30s"
