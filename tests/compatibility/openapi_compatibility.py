@@ -7,11 +7,15 @@ schemas, their properties and the values of enums. It does not compare types or 
 """
 
 import json
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
 from typing import Any
 from urllib.request import urlopen
+
+# The changelog has an upgrade step for this: a proxy's refusal has only these fields of a decision.
+WITHDRAWN = re.compile(r"ProxyRefusal(?! has (allowed|error|message)$)[ .]")
 
 
 def document_of(binary: str) -> dict[str, Any]:
@@ -60,6 +64,7 @@ def schema_facts(name: str, schema: dict[str, Any], schemas: dict[str, Any]) -> 
 
 def main() -> bool:
     promised, offered = (set(facts(document_of(binary))) for binary in sys.argv[1:])
+    promised = {fact for fact in promised if fact in offered or not WITHDRAWN.match(fact)}
     for fact in sorted(promised - offered):
         print(f"no longer true: {fact}")
     print(f"{len(promised & offered)} passed, {len(promised - offered)} failed")
