@@ -49,18 +49,22 @@ impl Series {
         }
     }
 
+    /// The number of slices, if this series belongs to a sliding window with hints.
+    #[must_use]
+    pub fn hinted_slices(&self) -> Option<u8> {
+        match self.counter {
+            CounterKind::Charges(Algorithm::SlidingWindow(window))
+            | CounterKind::Failures(Algorithm::SlidingWindow(window)) => {
+                (!window.is_classic()).then_some(window.slices)
+            }
+            CounterKind::Charges(_) | CounterKind::Failures(_) | CounterKind::Ban => None,
+        }
+    }
+
     /// The number of slices and the words, if these are the counts of a sliding window with hints.
     fn window_words(&mut self) -> Option<(u8, &mut SeriesWords)> {
-        let (CounterKind::Charges(algorithm) | CounterKind::Failures(algorithm)) = self.counter
-        else {
-            return None;
-        };
-        match (algorithm, &mut self.body) {
-            (Algorithm::SlidingWindow(window), Body::Counts { words, .. })
-                if !window.is_classic() =>
-            {
-                Some((window.slices, words))
-            }
+        match (self.hinted_slices(), &mut self.body) {
+            (Some(slices), Body::Counts { words, .. }) => Some((slices, words)),
             _ => None,
         }
     }

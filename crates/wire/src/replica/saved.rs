@@ -185,7 +185,10 @@ impl Record<'_> {
 
 /// Moves the hints of sliding windows to one more series, so that a rollback keeps the counts. Its writer id is reserved,
 /// so 0.10.0 skips that series.
-fn with_hints_apart(batch: &[Series]) -> Vec<Series> {
+fn with_hints_apart(batch: &[Series]) -> Cow<'_, [Series]> {
+    if batch.iter().all(|series| series.hinted_slices().is_none()) {
+        return Cow::Borrowed(batch);
+    }
     let mut batch = batch.to_vec();
     let words: SeriesWords = batch.iter_mut().flat_map(Series::take_hints).collect();
     if let Some(key) = batch.first().map(|series| series.key)
@@ -204,7 +207,7 @@ fn with_hints_apart(batch: &[Series]) -> Vec<Series> {
             },
         });
     }
-    batch
+    Cow::Owned(batch)
 }
 
 /// Undoes [`with_hints_apart`].
