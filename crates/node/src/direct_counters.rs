@@ -19,7 +19,8 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::{BoxFuture, join, join_all};
+use smallvec::SmallVec;
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope};
 use tollgate_limit::{
     Change, Cost, CounterOperation, CounterRequest, CounterState, Decision, HashKey, KeyHash,
@@ -90,10 +91,16 @@ impl DirectCounters {
         }
         let this = Arc::clone(self);
         NowOrLater::Later(Box::pin(async move {
-            let draining = queues
-                .into_values()
-                .map(|queue| queue.drain(&this, deadline));
-            finished.extend(join_all(draining).await.into_iter().flatten());
+            // Most keys have nothing left to start, and need no future of their own.
+            let (mut running, mut draining) = (Vec::with_capacity(queues.len()), Vec::new());
+            for queue in queues.into_values() {
+                match queue.waiting.is_empty() {
+                    true => running.extend(queue.running),
+                    false => draining.push(queue.drain(&this, deadline)),
+                }
+            }
+            let (ran, drained) = join(join_all(running), join_all(draining)).await;
+            finished.extend(ran.into_iter().chain(drained.into_iter().flatten()));
             finished.sort_unstable_by_key(|it| it.index);
             finished.into_iter().map(|it| it.state).collect()
         }))
@@ -301,7 +308,7 @@ enum Started {
 struct KeyQueue {
     /// The operations that have started. Checks on their way to a remote owner keep their order, so several can run at
     /// once. Any other operation is [`Started::Exclusive`]: nothing starts after it until it has finished.
-    running: Vec<BoxFuture<'static, Finished>>,
+    running: SmallVec<[BoxFuture<'static, Finished>; 1]>,
     is_last_exclusive: bool,
     waiting: VecDeque<Operation>,
 }
