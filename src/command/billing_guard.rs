@@ -26,7 +26,7 @@ impl Load<'_> {
             let call = Call::read("/v1/policies").with_token(self.token);
             match Connection::with_tls(url.clone(), tls).call(call).await {
                 Ok(response) => return self.judge(&running_limits(response).map_err(unknown)?),
-                Err(error) => failure = Some(error).filter(|_| !self.is_http),
+                Err(error) => failure = (!self.is_http).then_some(error),
             }
         }
         failure.map_or(Ok(()), |error| Err(unknown(error)))

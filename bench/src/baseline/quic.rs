@@ -73,7 +73,7 @@ async fn serve_connection(incoming: Incoming, answer_bytes: usize) -> anyhow::Re
 pub(crate) fn client_config(certificate: &[u8]) -> anyhow::Result<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from(certificate.to_vec()))?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = tollgate_tls::provider();
     let mut tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])?
         .with_root_certificates(roots)
@@ -87,7 +87,7 @@ fn server_config() -> anyhow::Result<(ServerConfig, Vec<u8>)> {
     let key = KeyPair::generate_for(&PKCS_ED25519)?;
     let certificate = CertificateParams::new(vec![SERVER_NAME.to_owned()])?.self_signed(&key)?;
     let private = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = tollgate_tls::provider();
     let mut tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])?
         .with_no_client_auth()

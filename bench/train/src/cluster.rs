@@ -155,7 +155,8 @@ impl Node {
         )?)?;
         let certificate = CertificateDer::from_pem_slice(&self.read("client.pem")?)?;
         let key = PrivateKeyDer::from_pem_slice(&self.read("client.key")?)?;
-        let mut config = ClientConfig::builder()
+        let mut config = ClientConfig::builder_with_provider(tollgate_tls::provider())
+            .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_client_auth_cert(vec![certificate], key)?;
         config.alpn_protocols = vec![alpn.into()];

@@ -65,7 +65,7 @@ pub(crate) struct Caller {
 pub(crate) struct Decision {
     pub(crate) response: Response,
     /// The window in which each counted descriptor was charged.
-    windows: SmallVec<[Option<u64>; 2]>,
+    windows: SmallVec<Option<u64>, 2>,
 }
 
 /// A rejected request. Nothing was counted.

@@ -19,6 +19,9 @@
 
 #[cfg(not(feature = "all-protocols"))]
 extern crate tollgate_no_schema as utoipa;
+// Cargo cannot leave a dependency out when a feature is on.
+#[cfg(feature = "all-protocols")]
+use tollgate_no_schema as _;
 
 pub mod body;
 mod client_stream;

@@ -149,7 +149,7 @@ impl Candidate<'_> {
 /// A check that some sessions have sampled, and that is still to be described.
 struct Sample {
     tap: Arc<Tap>,
-    sessions: SmallVec<[Arc<TapQuery>; 1]>,
+    sessions: SmallVec<Arc<TapQuery>, 1>,
     unix_ms: u64,
 }
 

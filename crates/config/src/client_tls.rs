@@ -7,7 +7,6 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor},
 };
 use rustls_platform_verifier::Verifier;
-use tollgate_tls::provider::default_provider;
 use webpki_root_certs::TLS_SERVER_ROOT_CERTS;
 
 /// The TLS settings for an `https://` server.
@@ -34,7 +33,7 @@ impl ClientTls {
     }
 
     pub fn config(&self) -> Result<ClientConfig, Error> {
-        let provider = Arc::new(default_provider());
+        let provider = tollgate_tls::provider();
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()?;
         let builder = match self.roots.clone() {

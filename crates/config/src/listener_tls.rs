@@ -54,10 +54,7 @@ impl ListenerTls {
     }
 
     pub fn server_config(&self, texts: &TlsTexts) -> Result<ServerConfig, ConfigError> {
-        let (provider, table) = (
-            Arc::new(tollgate_tls::provider::default_provider()),
-            self.listener.table(),
-        );
+        let (provider, table) = (tollgate_tls::provider(), self.listener.table());
         let verifier = match &texts.authority {
             None => WebPkiClientVerifier::no_client_auth(),
             Some(authority) => {

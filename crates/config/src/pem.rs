@@ -10,7 +10,6 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     server::ParsedCertificate,
 };
-use tollgate_tls::provider;
 use x509_parser::{parse_x509_certificate, x509::X509Version};
 
 use super::{ConfigError, Secret, folder::unreadable, source::read_lossy};
@@ -58,7 +57,9 @@ impl Pem {
     ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), ConfigError> {
         let certificates = self.certificates()?;
         let key = key_file.key()?;
-        let signer = provider::sign::any_supported_type(&key)
+        let signer = tollgate_tls::provider()
+            .key_provider
+            .load_private_key(key.clone_key())
             .map_err(|_vague| key_file.invalid(UNSUPPORTED_KEY))?;
         let mut rest = Vec::new();
         for der in &certificates {

@@ -125,7 +125,7 @@ impl Recorder {
             process,
             ..
         } = &*self.events;
-        let open = Some(&self.open).filter(|_| self.phase == Phase::Metering);
+        let open = (self.phase == Phase::Metering).then_some(&self.open);
         let saved = self.journal.save(&self.unsaved, open, meter, process.boot);
         status.record_attempt("save usage in data_dir", saved.err());
         for batch in self.unsaved.drain(..) {

@@ -19,7 +19,7 @@ use crate::{
 
 /// The queues that [`shorten`](Self::shorten) has shortened for one check, for [`restore`](Self::restore) to put back.
 #[derive(Debug)]
-pub struct DelayCap(SmallVec<[ShortenedQueue; 2]>);
+pub struct DelayCap(SmallVec<ShortenedQueue, 2>);
 
 #[derive(Debug)]
 struct ShortenedQueue {

@@ -87,7 +87,7 @@ impl ReceiptItem {
 }
 
 /// The charges of a check, one for each limit.
-pub type ReceiptItems = SmallVec<[ReceiptItem; 2]>;
+pub type ReceiptItems = SmallVec<ReceiptItem, 2>;
 
 /// The record of what a check charged.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -184,7 +184,7 @@ pub struct ReceiptTerms {
     /// The lifetime that the check asked for.
     pub ttl: Option<Nanos>,
     /// The counter and the tenant of each charge to a limit with `fair_by`.
-    pub tenants: SmallVec<[(KeyHash, Tenant); 1]>,
+    pub tenants: SmallVec<(KeyHash, Tenant), 1>,
     /// What the check used of metered limits. [`Self::of`] omits it, because sealing needs no copy.
     pub usage: Vec<UsageItem>,
     /// Not sealed: the front end sets it for the caller that redeems the receipt.

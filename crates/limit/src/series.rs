@@ -63,7 +63,7 @@ pub const BASELINE_WRITER: u64 = u64::MAX;
 pub const FINAL_VERSION: u64 = (1 << 48) - 1;
 
 /// The counts of a series as `u64` words, in its algorithm's layout. Those of the default window need no allocation.
-pub type SeriesWords = SmallVec<[u64; 14]>;
+pub type SeriesWords = SmallVec<u64, 14>;
 
 /// The content of a series.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -235,17 +235,13 @@ impl<'a> BucketWriters<'a> {
 #[derive(Debug)]
 pub struct OwnedBucketWriters {
     local: u64,
-    deleted: SmallVec<[u64; 2]>,
-    deleted_before: SmallVec<[u64; 2]>,
+    deleted: SmallVec<u64, 2>,
+    deleted_before: SmallVec<u64, 2>,
 }
 
 impl OwnedBucketWriters {
     /// `deleted_before` are the writers that have a tombstone so far.
-    pub fn new(
-        local: u64,
-        mut deleted_before: SmallVec<[u64; 2]>,
-        update: SeriesUpdate<'_>,
-    ) -> Self {
+    pub fn new(local: u64, mut deleted_before: SmallVec<u64, 2>, update: SeriesUpdate<'_>) -> Self {
         // A reset may have left a tombstone under this node's id. The node's current charges came after that reset.
         deleted_before.retain(|it| *it != local);
         let mut deleted = deleted_before.clone();

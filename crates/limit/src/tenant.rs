@@ -23,7 +23,7 @@ impl Tenant {
 }
 
 /// The tenant of each limit of a check, or empty if none has one.
-pub type Tenants = SmallVec<[Option<Tenant>; 2]>;
+pub type Tenants = SmallVec<Option<Tenant>, 2>;
 
 /// A change of a tenant's recent use, which accompanies a rollback, refund or settlement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,7 +9,6 @@ use std::{sync::Arc, time::Duration};
 use ring::{digest, hmac};
 use rustls::{
     CertificateError, RootCertStore,
-    crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor, UnixTime, pem::PemObject as _},
     sign::CertifiedKey,
 };
@@ -294,8 +293,7 @@ impl Credentials {
     }
 
     fn check_key(&self) -> Result<(), CredentialsError> {
-        let provider: CryptoProvider = tollgate_tls::provider::default_provider();
-        match CertifiedKey::from_der(self.chain(), self.key(), &provider) {
+        match CertifiedKey::from_der(self.chain(), self.key(), &tollgate_tls::provider()) {
             Ok(_key) => Ok(()),
             Err(rustls::Error::InconsistentKeys(_)) => Err(CredentialsError::KeyMismatch),
             Err(error) => Err(unreadable(Part::Key, &error)),

@@ -308,7 +308,7 @@ enum Started {
 struct KeyQueue {
     /// The operations that have started. Checks on their way to a remote owner keep their order, so several can run at
     /// once. Any other operation is [`Started::Exclusive`]: nothing starts after it until it has finished.
-    running: SmallVec<[BoxFuture<'static, Finished>; 1]>,
+    running: SmallVec<BoxFuture<'static, Finished>, 1>,
     is_last_exclusive: bool,
     waiting: VecDeque<Operation>,
 }

@@ -199,7 +199,7 @@ impl FallbackCounters {
         members: usize,
     ) -> FallbackVerdicts {
         // A `Substitute` is a limit's fallback setting, with the rule or the fixed verdict that follows from it.
-        let substitutes: SmallVec<[Substitute; 2]> = limits
+        let substitutes: SmallVec<Substitute, 2> = limits
             .iter()
             .map(|applied| substitute_for(&applied.rule, applied.limit.fallback(), members))
             .collect();
@@ -214,7 +214,7 @@ impl FallbackCounters {
 
         // 2. `LocalFull` and `LocalFair` limits. The store charges all of them or none.
         let requests = self.prepare_counters(now, limits, &substitutes);
-        let mut local_verdicts = SmallVec::<[Verdict; 2]>::new();
+        let mut local_verdicts = SmallVec::<Verdict, 2>::new();
         if !requests.is_empty() {
             self.in_use.store(true, Ordering::Relaxed);
             self.counters
@@ -255,7 +255,7 @@ impl FallbackCounters {
         now: Nanos,
         limits: &[&LimitCheck],
         substitutes: &[Substitute],
-    ) -> SmallVec<[CounterRequest; 2]> {
+    ) -> SmallVec<CounterRequest, 2> {
         let mut requests = SmallVec::new();
         for (applied, substitute) in limits.iter().zip(substitutes) {
             if let Substitute::Decide(rule) = substitute {
@@ -271,7 +271,7 @@ impl FallbackCounters {
 }
 
 pub(crate) struct FallbackVerdicts {
-    pub(crate) verdicts: SmallVec<[Verdict; 2]>,
+    pub(crate) verdicts: SmallVec<Verdict, 2>,
     /// Whether the counters now hold counts that must be reported to the owners.
     pub(crate) is_charged: bool,
 }

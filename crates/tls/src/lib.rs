@@ -8,12 +8,16 @@
 mod role;
 mod verifier;
 
+use std::sync::Arc;
+
+use rustls::crypto::CryptoProvider;
+
 // rustls picks a process's default provider from its own features, and panics if both are on. So a service must be able
 // to match Tollgate's provider to its own. Tollgate always passes this one explicitly, and never installs it.
 #[cfg(all(feature = "aws-lc-rs", not(feature = "ring")))]
-pub use rustls::crypto::aws_lc_rs as provider;
+use rustls::crypto::aws_lc_rs as library;
 #[cfg(feature = "ring")]
-pub use rustls::crypto::ring as provider;
+use rustls::crypto::ring as library;
 #[cfg(not(any(feature = "ring", feature = "aws-lc-rs")))]
 compile_error!(
     "remove `default-features = false` from your Tollgate dependency to keep all its parts; for a smaller build, \
@@ -24,3 +28,15 @@ pub use self::{
     role::{RoleError, adjust_right_uri, has_adjust_right, role_of},
     verifier::{NodeVerifier, verify_chain},
 };
+
+/// The cryptography that this build's features select.
+#[cfg_attr(
+    feature = "ring",
+    expect(
+        deprecated,
+        reason = "ring has no post-quantum key exchange; `aws-lc-rs` is the feature for that"
+    )
+)]
+pub fn provider() -> Arc<CryptoProvider> {
+    Arc::new(library::default_provider())
+}

@@ -133,5 +133,5 @@ fn verify(
 }
 
 fn algorithms() -> WebPkiSupportedAlgorithms {
-    crate::provider::default_provider().signature_verification_algorithms
+    crate::provider().signature_verification_algorithms
 }

@@ -59,7 +59,9 @@ pub(crate) fn connect(folder: &Path, address: &str) -> StreamOwned<ClientConnect
     let mut roots = RootCertStore::empty();
     roots.add(certificate("authority.pem")).unwrap();
     let key = PrivateKeyDer::from_pem_file(folder.join("client.key")).unwrap();
-    let config = ClientConfig::builder()
+    let config = ClientConfig::builder_with_provider(tollgate_tls::provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
         .with_root_certificates(roots)
         .with_client_auth_cert(vec![certificate("client.pem")], key);
     let tls = ClientConnection::new(Arc::new(config.unwrap()), "localhost".try_into().unwrap());

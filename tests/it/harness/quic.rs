@@ -21,7 +21,9 @@ pub(crate) fn endpoint(cluster: &Dev, alpn: &str, idle_timeout: Duration) -> End
     let key = PrivateKeyDer::from_pem_file(cluster.folder.join("client.key")).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(certificate("authority.pem")).unwrap();
-    let mut tls = rustls::ClientConfig::builder()
+    let mut tls = rustls::ClientConfig::builder_with_provider(tollgate_tls::provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
         .with_root_certificates(roots)
         .with_client_auth_cert(vec![certificate("client.pem")], key)
         .unwrap();

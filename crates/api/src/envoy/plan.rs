@@ -29,7 +29,7 @@ pub(super) struct Item<'a> {
 /// A descriptor that has a counter.
 pub(super) struct Counted<'a> {
     domain: &'a [u8],
-    entries: SmallVec<[(&'a [u8], &'a [u8]); 3]>,
+    entries: SmallVec<(&'a [u8], &'a [u8]), 3>,
     pub(super) requests_per_unit: u32,
     pub(super) unit: Unit,
     pub(super) cost: u64,

@@ -98,7 +98,7 @@ impl Reservation {
         }
         let (account, more) = (&self.account, bytes - self.bytes);
         let grow = |used: usize| used.checked_add(more).filter(|it| *it <= capacity);
-        if account.used.fetch_update(Relaxed, Relaxed, grow).is_ok() {
+        if account.used.try_update(Relaxed, Relaxed, grow).is_ok() {
             self.bytes = bytes;
             return Ok(());
         }

@@ -93,7 +93,7 @@ pub(super) struct Withdrawal {
     waiter: AtomicWaker,
     /// Whether `unsent` has an entry, which saves other requests the lock.
     has_unsent: AtomicBool,
-    unsent: Mutex<SmallVec<[Admission; 1]>>,
+    unsent: Mutex<SmallVec<Admission, 1>>,
 }
 
 struct Admission {

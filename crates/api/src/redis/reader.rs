@@ -15,7 +15,7 @@ const MAX_DIGITS: usize = 20;
 const CRLF: &[u8] = b"\r\n";
 
 /// A command's name and arguments. It is empty for a blank line or an empty array, which get no reply.
-pub type Arguments<'a> = SmallVec<[&'a [u8]; 6]>;
+pub type Arguments<'a> = SmallVec<&'a [u8], 6>;
 
 /// Input after which the connection cannot continue. The client's fault.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]

@@ -370,7 +370,7 @@ struct Batch<'a> {
     replies: Replies,
     operations: Vec<CounterOperation<'a>>,
     /// For each operation, the offset in `replies` where its reply belongs.
-    offsets: SmallVec<[usize; USUAL_DEPTH]>,
+    offsets: SmallVec<usize, USUAL_DEPTH>,
     commands: u64,
     errors: u64,
 }

@@ -41,7 +41,7 @@ pub enum ChargeSource {
 /// Collects the verdicts of one check. It does not allocate for up to two limits.
 #[derive(Clone, Debug)]
 pub struct Combiner {
-    limits: SmallVec<[LimitState; 2]>,
+    limits: SmallVec<LimitState, 2>,
     refused: bool,
 }
 

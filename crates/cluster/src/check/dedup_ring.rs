@@ -34,7 +34,7 @@ struct Entry {
     number: Option<u64>,
     at: Nanos,
     /// Empty if the check was rejected as too late.
-    verdicts: SmallVec<[Verdict; 1]>,
+    verdicts: SmallVec<Verdict, 1>,
     degraded: bool,
 }
 
@@ -114,7 +114,7 @@ impl DedupRing {
             entry.at = now;
             entry.degraded = false;
             entry.verdicts.clear();
-            entry.verdicts.extend_from_slice(verdicts);
+            entry.verdicts.extend_from_slice_copy(verdicts);
         }
     }
 

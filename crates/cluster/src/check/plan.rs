@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use tollgate_limit::Mode;
 
 /// Indices into a check's *applied limits* (the limits that match the request), in ascending order.
-pub type Indices = SmallVec<[usize; 2]>;
+pub type Indices = SmallVec<usize, 2>;
 
 /// Where a slot is decided, as the entry node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub struct Plan {
     mode: Mode,
     local: Indices,
     ownerless: Indices,
-    remote: SmallVec<[Group; 1]>,
+    remote: SmallVec<Group, 1>,
 }
 
 impl Plan {
@@ -68,14 +68,14 @@ impl Plan {
             Some(group) => group.limits.push(limit),
             None => self.remote.push(Group {
                 owner,
-                limits: Indices::from_slice(&[limit]),
+                limits: Indices::from([limit]),
             }),
         }
     }
 
     /// Keeps the remote limits for which `keep(owner, limit)` holds.
     pub fn retain_remote(&mut self, mut keep: impl FnMut(usize, usize) -> bool) {
-        self.remote.retain(|group| {
+        self.remote.retain_mut(|group| {
             group.limits.retain(|limit| keep(group.owner, *limit));
             !group.limits.is_empty()
         });

@@ -182,7 +182,7 @@ impl Routes {
         paths: impl IntoIterator<Item = impl AsRef<str>>,
         case: Case,
     ) -> impl Iterator<Item = &Template> {
-        let mut positions = SmallVec::<[usize; 4]>::new();
+        let mut positions = SmallVec::<usize, 4>::new();
         for path in paths {
             self.index.candidates(path.as_ref(), &mut |position| {
                 let template = self.templates.get(position);

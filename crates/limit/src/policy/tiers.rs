@@ -18,7 +18,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use ipnet::IpNet;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::{
     policy::{
@@ -437,8 +437,9 @@ impl<T: Copy> TierMap<T> {
         &'a self,
         attributes: &Attributes<'_>,
         default: &'a T,
-    ) -> SmallVec<[&'a T; 1]> {
-        let mut entries: SmallVec<[&T; 1]> = smallvec![self.find(attributes).unwrap_or(default)];
+    ) -> SmallVec<&'a T, 1> {
+        let mut entries: SmallVec<&T, 1> =
+            SmallVec::from([self.find(attributes).unwrap_or(default)]);
         // `/login;.css` matches `/{name}.css`, but a servlet container serves `/login`.
         let has_parameters = || {
             attributes
@@ -464,11 +465,7 @@ impl<T: Copy> TierMap<T> {
 
     /// The entries that some server would select by another spelling. They count only where they are stricter.
     #[inline]
-    fn respelled<'a>(
-        &'a self,
-        attributes: &Attributes<'_>,
-        default: &'a T,
-    ) -> SmallVec<[&'a T; 1]> {
+    fn respelled<'a>(&'a self, attributes: &Attributes<'_>, default: &'a T) -> SmallVec<&'a T, 1> {
         if !attributes.are_proxied() {
             return SmallVec::new();
         }

@@ -59,7 +59,7 @@ impl UsageItem {
     pub fn cost_after(&self, action: &Action) -> Result<Option<Cost>, ActionError> {
         Ok(match action {
             Action::Release => None,
-            Action::Refund => Some(Cost::ZERO).filter(|_| self.usage.cost > Cost::ZERO),
+            Action::Refund => (self.usage.cost > Cost::ZERO).then_some(Cost::ZERO),
             Action::Settle(costs) => costs.cost_of(&self.cost_source)?,
             Action::Report(_) if self.counted == Counted::Requests => None,
             Action::Report(Ending::Success) => Some(Cost::ZERO),

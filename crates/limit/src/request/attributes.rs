@@ -27,7 +27,7 @@ pub const MAX_NAME_LENGTH: usize = 128;
 /// The attributes of one check, with unique names. They borrow from the request where possible.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Attributes<'a> {
-    pairs: SmallVec<[(Cow<'a, str>, Cow<'a, str>); 4]>,
+    pairs: SmallVec<(Cow<'a, str>, Cow<'a, str>), 4>,
     proxied: bool,
     masking: Masking,
     /// How the application's framework reads the request, if its middleware says so.

@@ -29,7 +29,7 @@ use crate::fallback_counters::FALLBACK_BOOT;
 /// A placeholder for the age that a rollback states. The real age of the charge is filled in on delivery.
 const UNKNOWN_AGE: Nanos = Nanos::MAX;
 
-pub(super) type Updates = SmallVec<[CounterUpdate; 2]>;
+pub(super) type Updates = SmallVec<CounterUpdate, 2>;
 
 /// What an action does to one counter.
 #[derive(Clone, Debug)]

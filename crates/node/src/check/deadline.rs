@@ -181,12 +181,13 @@ impl Timeouts {
             });
         }
         let too_short = |timeout: PeerTimeout| timeout.fixed().filter(|fixed| *fixed < minimum);
-        let (setting, current, round_trips) = if let Some(current) = too_short(self.forward) {
-            ("forward_timeout_ms", current, OWNER_ROUND_TRIPS)
-        } else if let Some(current) = too_short(self.standby) {
-            ("standby_timeout_ms", current, STANDBY_ROUND_TRIPS)
-        } else {
-            return None;
+        let (setting, current, round_trips) = match too_short(self.forward) {
+            Some(current) => ("forward_timeout_ms", current, OWNER_ROUND_TRIPS),
+            None => (
+                "standby_timeout_ms",
+                too_short(self.standby)?,
+                STANDBY_ROUND_TRIPS,
+            ),
         };
         // The configuration would reject a timeout above the deadline.
         let needed = advised_timeout(round_trip * round_trips).min(self.check_deadline);

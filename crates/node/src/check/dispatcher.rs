@@ -39,7 +39,7 @@ const STRAIGHT_TO_STANDBY: Route = Route::Standby { link: 0, number: 0 };
 pub(super) struct CheckPlan<'a> {
     groups: Plan,
     /// What `groups` refers to by index.
-    peers: SmallVec<[Destination<'a>; 2]>,
+    peers: SmallVec<Destination<'a>, 2>,
 }
 
 /// A peer, and the role of the limits that one request asks it to decide.
@@ -149,7 +149,7 @@ struct RoutedGroup<'a> {
     limits: Indices,
 }
 
-type RoutedGroups<'a> = SmallVec<[RoutedGroup<'a>; 2]>;
+type RoutedGroups<'a> = SmallVec<RoutedGroup<'a>, 2>;
 
 #[derive(Debug)]
 pub(super) struct Dispatcher {
@@ -165,7 +165,7 @@ struct SentGroup {
     request: SentRequest,
 }
 
-type SentGroups = SmallVec<[SentGroup; 1]>;
+type SentGroups = SmallVec<SentGroup, 1>;
 
 impl Dispatcher {
     /// Decides the remote limits of `plan`, and finishes the check.
@@ -220,7 +220,7 @@ impl Dispatcher {
                 Some(link) if link.is_usable() => routed.push(RoutedGroup {
                     link,
                     route: Route::Owner,
-                    limits: Indices::from_slice(group.limits),
+                    limits: Indices::from(group.limits),
                 }),
                 Some(_) | None => routed.extend(self.route_to_standbys(routes, check, &group)),
             }
@@ -333,7 +333,7 @@ impl Dispatcher {
         let this = Arc::clone(self);
         async move {
             let forwarder = &this.forwarder;
-            let outcomes: SmallVec<[GroupOutcome; 1]> = match sent.as_mut_slice() {
+            let outcomes: SmallVec<GroupOutcome, 1> = match sent.as_mut_slice() {
                 // `join_all` would allocate.
                 [only] => [forwarder
                     .complete(&mut only.forward, &mut only.request)
@@ -367,7 +367,7 @@ fn add_to_standby<'a>(routed: &mut RoutedGroups<'a>, standby: &'a Arc<Link>, lim
         None => routed.push(RoutedGroup {
             link: standby,
             route: STRAIGHT_TO_STANDBY,
-            limits: Indices::from_slice(&[limit]),
+            limits: Indices::from([limit]),
         }),
     }
 }

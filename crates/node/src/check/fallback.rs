@@ -54,7 +54,7 @@ impl FallbackDecider {
         // A fair fallback divides a limit by the number of members. A minority sees only its own side of the partition,
         // so it uses the size of the whole cluster.
         let members = active_members.max(local.degradation.cluster_size_if_minority());
-        let applied: SmallVec<[_; 2]> = limits.iter().map(|limit| &check.applied[*limit]).collect();
+        let applied: SmallVec<_, 2> = limits.iter().map(|limit| &check.applied[*limit]).collect();
         // A node that has a key's counts normally decides on them, and does not fall back. The exceptions are a cluster
         // in which all nodes are stopping, a minority partition, and the checks that waited through a pause of this
         // process. The fallback then starts from those counts. At other times they may be a former owner's, and so

@@ -21,12 +21,12 @@ pub(super) fn decide_as_owner(
         return Some(GroupOutcome::Undecided);
     }
     // Read this before deciding: counts that arrive after the decision do not make it exact.
-    let causes: SmallVec<[Option<Cause>; 16]> = group
+    let causes: SmallVec<Option<Cause>, 16> = group
         .requests
         .chunks(1)
         .map(|request| local.cause_as_owner(now, request))
         .collect();
-    let mut verdicts = SmallVec::<[Verdict; 2]>::new();
+    let mut verdicts = SmallVec::<Verdict, 2>::new();
     if !local.try_decide(now, group, &mut verdicts) {
         return None;
     }
@@ -66,7 +66,7 @@ pub(super) fn decide_as_standby(
         .cause_as_standby(routes, group.requests)
         .or_else(|| (replica == Replica::Stale).then_some(Cause::OwnerRunning));
     local.degradation.count(now, cause, group.requests);
-    let mut verdicts = SmallVec::<[Verdict; 2]>::new();
+    let mut verdicts = SmallVec::<Verdict, 2>::new();
     local.decide_on_replica(now, group, &mut verdicts);
     let verdicts = verdicts
         .iter()

@@ -174,7 +174,7 @@ impl Pipeline {
             }
         }
         let (store, CheckParams { now, mode, .. }) = (&self.local.store, *params);
-        let mut verdicts = SmallVec::<[Verdict; 2]>::new();
+        let mut verdicts = SmallVec::<Verdict, 2>::new();
         if !store.decide_group(now, &requests, &tenants, mode, Slots::Open, &mut verdicts) {
             return false;
         }

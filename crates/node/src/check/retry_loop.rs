@@ -54,7 +54,7 @@ pub(super) struct Retry<'a> {
     last_failure: Failure,
     /// The number of the latest request on its link.
     last_number: u64,
-    in_doubt: SmallVec<[InDoubt; 1]>,
+    in_doubt: SmallVec<InDoubt, 1>,
 }
 
 /// A request without a response, which the peer may have charged.
@@ -305,7 +305,7 @@ impl<'a> Retry<'a> {
         let parts = requests.map(|(index, request)| async move {
             let mut part = Forward {
                 link: Arc::clone(&self.forward.link),
-                requests: CounterRequests::from_slice(&[*request]),
+                requests: CounterRequests::from([*request]),
                 tenants: self
                     .forward
                     .tenants

@@ -100,7 +100,7 @@ pub(super) fn tenants_of<'a>(limits: impl Iterator<Item = &'a LimitCheck> + Clon
 }
 
 /// Limits in the form that an owner decides: key, rule and cost.
-pub(super) type CounterRequests = SmallVec<[CounterRequest; 2]>;
+pub(super) type CounterRequests = SmallVec<CounterRequest, 2>;
 
 /// The parameters that all limits of a check share.
 #[derive(Clone, Copy, Debug)]
@@ -161,15 +161,11 @@ pub(super) enum Finality {
 }
 
 /// How the attempt to decide one group ended.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "the large variant is the hot path, which must not allocate"
-)]
 pub(super) enum GroupOutcome {
     /// One verdict per limit. A rollback of the charge must go to `source`.
     Decided {
         source: ChargeSource,
-        verdicts: SmallVec<[LimitVerdict; 2]>,
+        verdicts: SmallVec<LimitVerdict, 2>,
     },
     /// No node decided, so each limit's `fallback` setting applies.
     Undecided,

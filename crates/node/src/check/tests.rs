@@ -41,7 +41,7 @@ async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
                 link: 99,
                 number,
             },
-            requests: CounterRequests::from_slice(&[request]),
+            requests: CounterRequests::from([request]),
             finality,
         };
         let mut sent = forwarder.send(now, &forward, None).unwrap();

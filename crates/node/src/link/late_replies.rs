@@ -82,7 +82,7 @@ enum Progress {
 #[derive(Debug)]
 pub(crate) struct LateReply {
     pub(crate) decider: Option<Attribution>,
-    pub(crate) verdicts: SmallVec<[Verdict; 1]>,
+    pub(crate) verdicts: SmallVec<Verdict, 1>,
 }
 
 /// A check that has finished without the reply to one of its requests.
@@ -242,7 +242,7 @@ fn rollbacks(
     requests: &[CounterRequest],
     age: Nanos,
     verdicts: &[Verdict],
-) -> SmallVec<[Adjustment; 2]> {
+) -> SmallVec<Adjustment, 2> {
     let limits = || requests.iter().zip(verdicts);
     if limits().any(|(request, verdict)| request.rule.is_enforced() && !verdict.is_allowed()) {
         return SmallVec::new();
@@ -264,9 +264,9 @@ fn rollbacks(
 #[derive(Debug)]
 pub(crate) struct HandledCharges {
     /// The limits of the check, from which rollbacks are built.
-    requests: SmallVec<[CounterRequest; 2]>,
+    requests: SmallVec<CounterRequest, 2>,
     /// At most one entry for each route that the check took.
-    handled: Mutex<SmallVec<[ChargeId; 2]>>,
+    handled: Mutex<SmallVec<ChargeId, 2>>,
 }
 
 /// A boot charges each request at most once, so the two identify a charge.
@@ -279,7 +279,7 @@ struct ChargeId {
 impl HandledCharges {
     /// `kept` is the charge behind the check's response, if a peer made it. It is never rolled back.
     pub(crate) fn new(
-        requests: SmallVec<[CounterRequest; 2]>,
+        requests: SmallVec<CounterRequest, 2>,
         kept: Option<(BootId, RequestId)>,
     ) -> Self {
         let kept = kept.map(|(boot, request)| ChargeId { boot, request });
@@ -304,21 +304,20 @@ impl HandledCharges {
 
 #[cfg(test)]
 mod tests {
-    use smallvec::smallvec;
 
     use super::*;
 
     fn finished() -> FinishedCheck {
         FinishedCheck {
             id: RequestId::default(),
-            charges: Arc::new(HandledCharges::new(smallvec![], None)),
+            charges: Arc::new(HandledCharges::new(SmallVec::new(), None)),
         }
     }
 
     fn reply() -> LateReply {
         LateReply {
             decider: None,
-            verdicts: smallvec![],
+            verdicts: SmallVec::new(),
         }
     }
 
@@ -367,7 +366,7 @@ mod tests {
     #[test]
     fn each_charge_is_rolled_back_once_except_the_kept_one() {
         let id = |number| RequestId { link: 7, number };
-        let charges = HandledCharges::new(smallvec![], Some((BootId(1), id(1))));
+        let charges = HandledCharges::new(SmallVec::new(), Some((BootId(1), id(1))));
         assert!(!charges.claim_rollback(BootId(1), id(1)));
         // A new request id is a separate charge on the same owner.
         assert!(charges.claim_rollback(BootId(1), id(2)));

@@ -61,7 +61,7 @@ pub(crate) struct PeerCheck<'a> {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Response {
     /// The arrival time, the node that decided (`None` if the peer did, as owner) and one verdict per limit.
-    Verdicts(Nanos, Option<Attribution>, SmallVec<[Verdict; 1]>),
+    Verdicts(Nanos, Option<Attribution>, SmallVec<Verdict, 1>),
     /// The state of a counter, in reply to [`Link::read`].
     Counter(Option<Verdict>),
     Failed(Failure),
@@ -139,7 +139,7 @@ impl Link {
         };
         let retry_of = check.retry_of;
         self.send_request(now, deadline, extended_deadline, retry_of, |writer, id| {
-            let mut peer_requests = SmallVec::<[PeerRequest; 2]>::new();
+            let mut peer_requests = SmallVec::<PeerRequest, 2>::new();
             for request in requests {
                 peer_requests.push(writer.peer_request(request)?);
             }
@@ -151,7 +151,7 @@ impl Link {
                 return writer.frame(id, deadline, |body| put_check(body, &head, peer_requests));
             }
             writer.versioned_frame(sharing::VERSION, id, deadline, |body| {
-                SharingRequest::Tenants(Tenants::from_slice(tenants)).put(body)?;
+                SharingRequest::Tenants(Tenants::from(tenants)).put(body)?;
                 put_check(body, &head, peer_requests)
             })
         })

@@ -154,7 +154,7 @@ impl SendQueue {
 pub(super) struct FrameWriter<'a> {
     queue: &'a mut Queue,
     /// The rule numbers that this frame uses.
-    in_use: SmallVec<[u16; 4]>,
+    in_use: SmallVec<u16, 4>,
 }
 
 impl FrameWriter<'_> {

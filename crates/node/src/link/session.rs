@@ -317,7 +317,7 @@ fn handle_reply(link: &Link, now: Nanos, id: FrameId, mut body: &[u8]) -> Result
 }
 
 /// Reads exactly `count` verdicts, which must fill `body`.
-fn read_verdicts(count: u8, mut body: &[u8]) -> Result<SmallVec<[Verdict; 1]>, CodecError> {
+fn read_verdicts(count: u8, mut body: &[u8]) -> Result<SmallVec<Verdict, 1>, CodecError> {
     let mut verdicts = SmallVec::new();
     for _ in 0..count {
         verdicts.push(read_verdict(&mut body)?);

@@ -54,7 +54,7 @@ pub(super) struct CheckHandler {
     /// Queues the responses to deferred checks. Created when the first check is deferred.
     pub(super) outbox: Option<Arc<Outbox>>,
     /// A buffer that is reused for each check.
-    verdicts: SmallVec<[Verdict; 4]>,
+    verdicts: SmallVec<Verdict, 4>,
 }
 
 /// What [`CheckHandler::decide_now`] could do with a check.

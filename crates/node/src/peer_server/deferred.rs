@@ -43,7 +43,7 @@ use crate::{
 /// Allows for timers that fire late at both ends.
 const TIMER_MARGIN: Nanos = Nanos::from_millis(3);
 
-type Verdicts = SmallVec<[Verdict; 1]>;
+type Verdicts = SmallVec<Verdict, 1>;
 
 /// A check that is answered later than the requests that arrived with it.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub(super) struct DeferredCheck {
     pub(super) server: Arc<PeerServer>,
     /// The node from which the check arrived, which may have relayed it.
     pub(super) sender: NodeId,
-    pub(super) requests: SmallVec<[CounterRequest; 2]>,
+    pub(super) requests: SmallVec<CounterRequest, 2>,
     pub(super) tenants: Tenants,
     pub(super) mode: Mode,
     /// Whether other limits of the check are decided elsewhere, so that this charge may be rolled back.

@@ -107,7 +107,7 @@ pub(crate) struct Draw {
 
 /// A sampled check, with the names of its keys.
 pub(crate) struct Sample {
-    names: SmallVec<[(KeyHash, Arc<KeyName>); 2]>,
+    names: SmallVec<(KeyHash, Arc<KeyName>), 2>,
     /// The number of checks that it represents.
     weight: u64,
 }
@@ -161,7 +161,7 @@ impl Sample {
 
     /// Names the keys of a check that represents no traffic, in case one is banned.
     pub(crate) fn only_for_bans(request: &CheckRequest<'_>, applied: &[LimitCheck]) -> Box<Self> {
-        let named: SmallVec<[_; 2]> = applied.iter().collect();
+        let named: SmallVec<_, 2> = applied.iter().collect();
         Self::new(request, applied, &named, 0, |_| None)
     }
 }
@@ -186,7 +186,7 @@ impl HotKeys {
         checked: &NowOrLater<Decision>,
     ) -> Option<Box<Sample>> {
         let weight = draw.weight;
-        let mut named = SmallVec::<[&LimitCheck; 2]>::new();
+        let mut named = SmallVec::<&LimitCheck, 2>::new();
         if let NowOrLater::Now(Decision { limits, .. }) = checked
             && limits.iter().all(|limit| limit.verdict.is_allowed())
         {

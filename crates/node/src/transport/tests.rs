@@ -28,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// A client endpoint without a certificate that offers `protocol`.
 fn anonymous_client(ca: &TestCa, protocol: &[u8]) -> quinn::Endpoint {
     let roots = Arc::clone(ca.credentials("any").roots());
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = tollgate_tls::provider();
     let mut tls = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()

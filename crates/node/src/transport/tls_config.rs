@@ -17,11 +17,11 @@ use ring::hkdf;
 use rustls::{
     ClientConfig,
     client::Resumption,
-    crypto::CryptoProvider,
     server::{NoServerSessionStorage, WebPkiClientVerifier},
 };
 use thiserror::Error;
 use tollgate_tls::NodeVerifier;
+use tollgate_tls::provider;
 use tollgate_wire::{
     ALPN_GOSSIP,
     version::{CLIENT, PEER},
@@ -94,10 +94,6 @@ pub(super) fn client(
     config.enable_early_data = false;
     config.resumption = Resumption::disabled();
     QuicClientConfig::try_from(config).map_err(TlsError::new)
-}
-
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(tollgate_tls::provider::default_provider())
 }
 
 #[derive(Debug)]

@@ -26,7 +26,7 @@ const CONNECTION_WINDOW: u32 = 2 << 20;
 /// # Errors
 /// [`ConfigError::Tls`] if a certificate or the key is unusable.
 pub(super) fn quic_config(config: &ClientConfig) -> Result<quinn::ClientConfig, ConfigError> {
-    let provider = Arc::new(tollgate_tls::provider::default_provider());
+    let provider = tollgate_tls::provider();
     let verifier = NodeVerifier::new(Arc::new(roots(config)?), &config.cluster);
     let builder = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])?

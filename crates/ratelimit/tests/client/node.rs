@@ -84,7 +84,7 @@ impl Node {
 
     /// Starts a node that requires a client certificate from this CA.
     pub(crate) fn start_closed(authority: &Authority, behaviour: Behaviour) -> Self {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = tollgate_tls::provider();
         let roots = Arc::new(authority.roots());
         let clients = WebPkiClientVerifier::builder_with_provider(roots, provider);
         Self::listen(clients.build().unwrap(), authority.node(), behaviour, 0)
@@ -119,7 +119,7 @@ impl Node {
         behaviour: Behaviour,
         port: u16,
     ) -> Self {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = tollgate_tls::provider();
         let mut tls = rustls::ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
             .unwrap()
@@ -239,7 +239,7 @@ fn respond(
         }
         Behaviour::Refuse(left, retry_after) => {
             let one_less = |left: usize| left.checked_sub(1);
-            let refuse = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less);
+            let refuse = left.try_update(Ordering::Relaxed, Ordering::Relaxed, one_less);
             match refuse {
                 Ok(_) => put(
                     out,

@@ -12,8 +12,9 @@ use quinn::{
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, PKCS_ED25519, SerialNumber,
 };
-use rustls::{RootCertStore, crypto::CryptoProvider, server::WebPkiClientVerifier, version::TLS13};
+use rustls::{RootCertStore, server::WebPkiClientVerifier, version::TLS13};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use tollgate_tls::provider;
 
 /// The name in every certificate.
 pub(crate) const SERVER_NAME: &str = "node.test";
@@ -92,10 +93,6 @@ fn params(serial: u64) -> CertificateParams {
     let mut params = CertificateParams::new(vec![SERVER_NAME.to_owned()]).unwrap();
     params.serial_number = Some(SerialNumber::from(serial));
     params
-}
-
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 fn private(key: Vec<u8>) -> PrivateKeyDer<'static> {

@@ -268,7 +268,7 @@ fn mark_as_baseline(shard: &mut Shard, now: Nanos, id: CounterId) {
         // The difference between the writer's clock and this store's. The baseline uses this store's clock.
         clock_offset: 0,
     };
-    let words = SeriesWords::from_slice(state.words);
+    let words = SeriesWords::from(state.words);
     // A token or leaky bucket drains, so subtraction cannot find this store's share. The bucket records that share
     // instead, and it is now zero. Peers need not learn of this, so the write leaves the total's version as it is.
     if let Some(rule) = cell::rule_of(total) {
@@ -407,7 +407,7 @@ pub(super) fn force_charge(
 
 /// Deletes all counters of a key: its charges, its reported failures and its ban.
 fn reset(shard: &mut Shard, at: ClockReading, key: KeyHash) {
-    let mut ids: SmallVec<[CounterId; 4]> = SmallVec::new();
+    let mut ids: SmallVec<CounterId, 4> = SmallVec::new();
     shard.table.visit_key(key, |_, cell| {
         ids.extend(CounterId::of_cell(cell).filter(|id| !ids.contains(id)));
     });

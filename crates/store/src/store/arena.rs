@@ -64,7 +64,7 @@ impl Handle {
 
 #[derive(Debug)]
 pub(super) struct Arena {
-    chunks: SmallVec<[Vec<u64>; INLINE_CHUNKS]>,
+    chunks: SmallVec<Vec<u64>, INLINE_CHUNKS>,
     words_per_cell: usize,
     cells_per_chunk: NonZeroUsize,
     /// The cells in use.

@@ -158,13 +158,13 @@ impl Store {
 /// The locks on all shards that one check needs. `INV-LOCK-ORDER`: each shard is locked once, in ascending order, so
 /// that checks which share several shards cannot deadlock.
 pub(super) struct LockedShards<'a> {
-    guards: SmallVec<[(usize, MutexGuard<'a, Shard>); INLINE_REQUESTS]>,
+    guards: SmallVec<(usize, MutexGuard<'a, Shard>), INLINE_REQUESTS>,
 }
 
 impl<'a> LockedShards<'a> {
     pub(super) fn new(store: &'a Store, now: Nanos, requests: &[CounterRequest]) -> Self {
         store.reclaim(now);
-        let mut shards: SmallVec<[usize; INLINE_REQUESTS]> = requests
+        let mut shards: SmallVec<usize, INLINE_REQUESTS> = requests
             .iter()
             .map(|request| shard_of(request.key))
             .collect();

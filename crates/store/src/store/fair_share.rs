@@ -66,18 +66,18 @@ impl Store {
         requests: &[CounterRequest],
         tenants: &[Option<Tenant>],
         mode: Mode,
-    ) -> SmallVec<[Verdict; 2]> {
+    ) -> SmallVec<Verdict, 2> {
         let headroom_of = |(request, tenant): (&CounterRequest, &Option<Tenant>)| {
             let shared = locked.shard_mut(request.key).zip(*tenant);
             shared.map_or(0, |(shard, tenant)| {
                 shard.shares.headroom(request, tenant, mode)
             })
         };
-        let headrooms: SmallVec<[u64; 2]> = iter::zip(requests, tenants).map(headroom_of).collect();
-        let narrowed: SmallVec<[CounterRequest; 2]> = iter::zip(requests, &headrooms)
+        let headrooms: SmallVec<u64, 2> = iter::zip(requests, tenants).map(headroom_of).collect();
+        let narrowed: SmallVec<CounterRequest, 2> = iter::zip(requests, &headrooms)
             .map(|(request, headroom)| leaving_free(request, *headroom))
             .collect();
-        let mut verdicts = SmallVec::<[Verdict; 2]>::new();
+        let mut verdicts = SmallVec::<Verdict, 2>::new();
         self.decide_locked(locked, now, &narrowed, mode, &mut verdicts);
 
         let is_admitted = iter::zip(requests, &verdicts)

@@ -157,9 +157,9 @@ impl Index {
         for group in old.chunks(RESIZE_GROUP) {
             let occupied = group.iter().filter(|entry| **entry != EMPTY);
             let handles = occupied.map(|entry| Handle::from_bits(entry >> TAG_BITS));
-            let handles: SmallVec<[Handle; RESIZE_GROUP]> = handles.collect();
+            let handles: SmallVec<Handle, RESIZE_GROUP> = handles.collect();
             // Reading each hash is likely to miss the CPU cache. Reading them all in one loop lets the misses overlap.
-            let hashes: SmallVec<[u64; RESIZE_GROUP]> =
+            let hashes: SmallVec<u64, RESIZE_GROUP> =
                 handles.iter().map(|handle| hash_of(*handle)).collect();
             for (hash, handle) in hashes.iter().zip(&handles) {
                 self.put(*hash, *handle);

@@ -39,7 +39,7 @@ pub(super) struct Table {
     /// Whether a cell may have changed since the last sweep.
     is_written: bool,
     /// One arena for each cell length that was ever needed, even if it is empty now.
-    arenas: SmallVec<[Arena; 1]>,
+    arenas: SmallVec<Arena, 1>,
     foreign_count: usize,
     tombstone_count: usize,
     /// An upper bound on the versions of all removed totals. Replicas keep only the highest version of a total's
@@ -245,7 +245,7 @@ impl Table {
         })
     }
 
-    pub(super) fn handles_of(&self, id: CounterId) -> SmallVec<[Handle; INLINE_CELLS]> {
+    pub(super) fn handles_of(&self, id: CounterId) -> SmallVec<Handle, INLINE_CELLS> {
         let mut handles = SmallVec::new();
         self.visit_counter(id, |handle, _| handles.push(handle));
         handles
@@ -283,14 +283,14 @@ impl Table {
         self.cell(found.filter(|_| id.identity.can_combine_series())?)
     }
 
-    pub(super) fn foreign_series(&self, id: CounterId) -> SmallVec<[SeriesRef<'_>; INLINE_CELLS]> {
+    pub(super) fn foreign_series(&self, id: CounterId) -> SmallVec<SeriesRef<'_>, INLINE_CELLS> {
         let handles = self.handles_of(id);
         let cells = handles.iter().filter_map(|handle| self.cell(*handle));
         cells.filter_map(foreign::read).collect()
     }
 
     /// Copies the foreign series of all writers but `writer`.
-    pub(super) fn series_except(&self, id: CounterId, writer: u64) -> SmallVec<[OwnedSeries; 1]> {
+    pub(super) fn series_except(&self, id: CounterId, writer: u64) -> SmallVec<OwnedSeries, 1> {
         let mut others = SmallVec::new();
         self.visit_counter(id, |_, cell| {
             if cell::writer(cell) != writer {
@@ -338,7 +338,7 @@ impl Table {
     }
 
     /// The writers that have a tombstone in a counter.
-    pub(super) fn deleted_writers(&self, id: CounterId) -> SmallVec<[u64; 2]> {
+    pub(super) fn deleted_writers(&self, id: CounterId) -> SmallVec<u64, 2> {
         let mut writers = SmallVec::new();
         self.visit_counter(id, |_, cell| {
             if cell::role(cell) == Role::Tombstone {

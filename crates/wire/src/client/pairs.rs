@@ -18,7 +18,7 @@ type Pair<'a> = (Cow<'a, str>, Cow<'a, str>);
 
 /// Attribute names and values, in the order they were added. The node validates them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Pairs<'a>(SmallVec<[Pair<'a>; 4]>);
+pub struct Pairs<'a>(SmallVec<Pair<'a>, 4>);
 
 impl<'a> Pairs<'a> {
     /// An empty list.
@@ -54,7 +54,7 @@ impl<'a> Pairs<'a> {
 
 impl<'a> IntoIterator for Pairs<'a> {
     type Item = Pair<'a>;
-    type IntoIter = smallvec::IntoIter<[Pair<'a>; 4]>;
+    type IntoIter = smallvec::IntoIter<Pair<'a>, 4>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.0.into_iter()

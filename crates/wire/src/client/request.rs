@@ -17,7 +17,6 @@ const PARTIAL_HTTP_VERSION: u8 = 7;
 
 /// A request. `C` is a [`Check`] when reading and a reference to one when writing. Only append variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(clippy::large_enum_variant, reason = "a check is as large")]
 pub enum Request<'a, C> {
     /// Decides a check.
     Check(C),

@@ -152,9 +152,9 @@ pub(super) fn stop_all(cluster: &Dev, edit: impl Fn(usize, String) -> String) {
             (!is_node(node)).then_some(())
         });
     }
-    for node in 0..cluster.nodes.len() {
-        let path = &cluster.nodes[node].config;
-        fs::write(path, edit(node, fs::read_to_string(path).unwrap())).unwrap();
+    for (number, node) in cluster.nodes.iter().enumerate() {
+        let path = &node.config;
+        fs::write(path, edit(number, fs::read_to_string(path).unwrap())).unwrap();
         let state = path.with_extension("").join("state");
         if state.exists() {
             fs::remove_dir_all(state).unwrap();

@@ -315,7 +315,7 @@ fn other_nodes_reveal_one_that_fell_silent_or_began_late() {
 #[test]
 fn a_date_selects_the_period_of_each_limits_own_time_zone() {
     let month = |zone: &str, [start, end]: [&str; 2], units: i64, is_correction: bool| {
-        let event = record(start, zone, Some(zone).filter(|_| !is_correction), units);
+        let event = record(start, zone, (!is_correction).then_some(zone), units);
         let mut event: Value = serde_json::from_str(&event).unwrap();
         event["id"] = json!(format!("{zone}{units}"));
         for (field, time) in [("period_start", start), ("period_end", end)] {

@@ -118,9 +118,14 @@ fn tls_config(folder: &Path) -> Arc<ServerConfig> {
     let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(der(&ca.pem().certificate)).unwrap();
-    let verifier = WebPkiClientVerifier::builder(roots.into()).build().unwrap();
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(roots.into(), tollgate_tls::provider())
+            .build()
+            .unwrap();
     let key = PrivateKeyDer::from_pem_slice(server.key.as_bytes()).unwrap();
-    let config = ServerConfig::builder()
+    let config = ServerConfig::builder_with_provider(tollgate_tls::provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
         .with_client_cert_verifier(verifier)
         .with_single_cert(vec![der(&server.certificate)], key);
     Arc::new(config.unwrap())

@@ -46,7 +46,10 @@ impl GrpcClient {
         roots
             .add(CertificateDer::from_pem_file(trusted.join("authority.pem")).unwrap())
             .unwrap();
-        let builder = ClientConfig::builder().with_root_certificates(roots);
+        let builder = ClientConfig::builder_with_provider(tollgate_tls::provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots);
         let config = match identity {
             None => builder.with_no_client_auth(),
             Some(folder) => {

@@ -70,10 +70,6 @@ impl Adjustment {
 
 /// A parsed adjustment.
 #[derive(Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "one exists at a time, on the stack"
-)]
 pub(crate) enum AdjustRequest<'a> {
     /// Applies `action` to the charge in a receipt.
     Receipt {

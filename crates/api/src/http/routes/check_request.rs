@@ -470,7 +470,7 @@ impl<'a> DescribedRequest<'a> {
         }
     }
 
-    fn lines(&self, header: &str) -> SmallVec<[Cow<'_, str>; 1]> {
+    fn lines(&self, header: &str) -> SmallVec<Cow<'_, str>, 1> {
         let (pairs, _) = self.fields.headers.as_chunks();
         pairs
             .iter()

@@ -16,7 +16,7 @@ use std::{
 
 use hashbrown::HashTable;
 use ipnet::IpNet;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::{
     Override, OverrideAttribute, OverrideId,
@@ -235,7 +235,7 @@ impl OverrideTable {
 
     /// The hashes under which an override is stored: one for each distinct [`Spelling`], and one for a router that
     /// ignores the case of a `path`.
-    fn row_hashes(&self, entry: &Override) -> SmallVec<[u64; 2]> {
+    fn row_hashes(&self, entry: &Override) -> SmallVec<u64, 2> {
         let row_hash = |spelling, case| {
             let value_hash = self.value_hash_of_override(entry, spelling, case);
             match self.network_of(entry) {
@@ -243,10 +243,10 @@ impl OverrideTable {
                 None => value_hash,
             }
         };
-        let mut hashes: SmallVec<_> = smallvec![
+        let mut hashes = SmallVec::from([
             row_hash(Spelling::Stored, Case::Sensitive),
             row_hash(Spelling::Http, Case::Sensitive),
-        ];
+        ]);
         if entry.attribute("path").is_some() {
             hashes.push(row_hash(Spelling::Http, Case::Ignored));
         }

@@ -5,7 +5,7 @@
 
 use std::cmp::Ordering;
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::{Segment, Template};
 
@@ -59,7 +59,7 @@ impl Index {
 
     /// Passes on the position of each template that may match the path or a prefix of it.
     pub(super) fn candidates(&self, path: &str, found: &mut dyn FnMut(usize)) {
-        let mut pending: SmallVec<[_; 8]> = smallvec![(0, path.split('/'))];
+        let mut pending: SmallVec<_, 8> = SmallVec::from([(0, path.split('/'))]);
         while let Some((node, mut parts)) = pending.pop() {
             let Some(node) = self.0.get(node) else {
                 continue;

@@ -74,7 +74,7 @@ impl<'a> History<'a> {
         // On the source's clock: read each count, with its age at the source's last write.
         let original = Recorded::decode(layout::history_of(source.words), source.updated_at);
         let oldest_slice = original.cursor(source.updated_at).oldest_slice();
-        let newest_first: SmallVec<[SliceCharges; RING_LENGTH]> = original
+        let newest_first: SmallVec<SliceCharges, RING_LENGTH> = original
             .charges_since(oldest_slice, source.updated_at)
             .collect();
 

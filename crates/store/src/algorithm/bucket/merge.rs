@@ -128,7 +128,7 @@ pub(crate) fn local_series(
     foreign: &[SeriesRef<'_>],
     writers: BucketWriters<'_>,
 ) -> SeriesWords {
-    let mut local = SeriesWords::from_slice(total.words);
+    let mut local = SeriesWords::from(total.words);
     if let Some(baseline) = foreign.iter().find(|it| it.writer == BASELINE_WRITER) {
         layout::set_level(&mut local, level_without_baseline(total, *baseline, now));
     }
@@ -136,7 +136,7 @@ pub(crate) fn local_series(
     let own = WriterProgress::new(writers.local, layout::progress_of(total.words));
     let estimates = estimate::decode_all(received.copied(), now, own);
     let included = estimate::foreign_progress(&estimates, writers.local, writers.deleted);
-    let mut listed: SmallVec<[_; 4]> = included.iter().collect();
+    let mut listed: SmallVec<_, 4> = included.iter().collect();
     if listed.len() > MAX_OTHER_WRITERS {
         // A receiver adds the charges of the writers that are not listed, so they must leave the level.
         listed.sort_by_key(|it| (Reverse(it.progress.charged), it.writer));

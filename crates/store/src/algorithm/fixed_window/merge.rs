@@ -45,7 +45,7 @@ pub(crate) fn local_series<'a>(
     foreign: impl Iterator<Item = SeriesRef<'a>>,
 ) -> SeriesWords {
     let Some(total) = WindowCount::decode(total_words) else {
-        return SeriesWords::from_slice(total_words);
+        return SeriesWords::from(total_words);
     };
     let foreign_count = foreign
         .filter_map(|it| WindowCount::decode(it.words))
@@ -55,7 +55,7 @@ pub(crate) fn local_series<'a>(
         count: total.count.saturating_sub(foreign_count),
         ..total
     };
-    SeriesWords::from_slice(&local.encode())
+    SeriesWords::from(local.encode())
 }
 
 /// Updates a total when one foreign series changes.

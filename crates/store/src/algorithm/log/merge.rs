@@ -89,7 +89,8 @@ pub(crate) fn local_series(
     let now = now.max(total.updated_at);
     let mut local = local_entries(kind, total, now, foreign.iter().copied());
     local.shrink_to(max_entries());
-    let mut words = SeriesWords::from_elem(0, words_for(local.len()));
+    let mut words = SeriesWords::new();
+    words.resize(words_for(local.len()), 0);
     overwrite(&mut words, local.iter());
     words
 }

@@ -55,7 +55,7 @@ pub(crate) fn local_series(
     total: CounterRef<'_>,
     foreign: &[SeriesRef<'_>],
 ) -> SeriesWords {
-    let mut local = SeriesWords::from_slice(total.words);
+    let mut local = SeriesWords::from(total.words);
     if !foreign.is_empty() {
         let grid = grid_of(params);
         // A mapper needs the current time only to keep counts out of the future. No count in the total is later than
@@ -139,7 +139,7 @@ fn moved_charges(
 }
 
 /// Removes the refunds of the `moved` charges from the local series. Returns where those refunds must go.
-fn take_refunds(local: &mut [u64], moved: impl Iterator<Item = Move>) -> SmallVec<[Move; 12]> {
+fn take_refunds(local: &mut [u64], moved: impl Iterator<Item = Move>) -> SmallVec<Move, 12> {
     let mut refunds = SmallVec::new();
     if local.iter().all(|count| count.cast_signed() >= 0) {
         return refunds;
@@ -213,18 +213,18 @@ pub(crate) fn expires_at(params: &SlidingWindow, series: SeriesRef<'_>) -> Nanos
 #[derive(Clone, Debug, Default)]
 struct ForeignSum {
     /// One for each slice, in order of time.
-    charges: SmallVec<[SliceCount; 12]>,
+    charges: SmallVec<SliceCount, 12>,
     /// What remains of the refunds after they were taken from `charges`.
-    unmatched_refunds: SmallVec<[Refund; 2]>,
+    unmatched_refunds: SmallVec<Refund, 2>,
     /// Each foreign slice that has a hint.
-    hinted: SmallVec<[LocalPart; 12]>,
+    hinted: SmallVec<LocalPart, 12>,
 }
 
 impl ForeignSum {
     /// Adds up `series`, and cancels their refunds against their charges.
     fn new<'a>(mapper: SliceMapper, series: impl Iterator<Item = SeriesRef<'a>>) -> Self {
         let mut sum = Self::default();
-        let all: SmallVec<[_; 4]> = series.collect();
+        let all: SmallVec<_, 4> = series.collect();
         let slices = all
             .iter()
             .flat_map(|it| mapper.slices_of(*it).map(|mapped| (it.writer, mapped)));
@@ -290,7 +290,7 @@ impl ForeignSum {
             Some(LocalPart { slice, part, rate })
         });
         let foreign = self.hinted.iter().copied();
-        let mut parts: SmallVec<[LocalPart; 24]> = local
+        let mut parts: SmallVec<LocalPart, 24> = local
             .chain(foreign.filter(|it| in_ring.contains(it.slice)))
             .collect();
         for foreign in self.counts_within(in_ring) {

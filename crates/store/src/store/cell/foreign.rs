@@ -127,7 +127,7 @@ impl OwnedSeries {
             version: version(cell),
             updated_at: series.updated_at,
             clock_offset: series.clock_offset,
-            words: SeriesWords::from_slice(series.words),
+            words: SeriesWords::from(series.words),
         })
     }
 

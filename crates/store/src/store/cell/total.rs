@@ -172,7 +172,7 @@ pub(in crate::store) fn apply_update(
 ) {
     // Convert all times to the total's clock.
     let (at, lead) = (clock(total, store_clock), clock_lead(total));
-    let others: SmallVec<[_; 4]> = update.others.iter().map(|it| it.ahead_by(lead)).collect();
+    let others: SmallVec<_, 4> = update.others.iter().map(|it| it.ahead_by(lead)).collect();
     let update = SeriesUpdate {
         writer: update.writer,
         others: &others,

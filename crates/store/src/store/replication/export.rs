@@ -130,7 +130,7 @@ fn mark_sent(table: &mut Table, handles: &[Handle]) {
 
 /// The counters that must be replicated, among the keys with this table hash. The outbox stores only that 64-bit hash,
 /// and not the whole 128-bit key.
-fn unsent_with_hash(table: &Table, hash: u64) -> SmallVec<[CounterId; 1]> {
+fn unsent_with_hash(table: &Table, hash: u64) -> SmallVec<CounterId, 1> {
     let mut ids = SmallVec::new();
     table.visit_hash(hash, |cell| {
         if is_selected(cell, CounterFilter::UnsentReplicated)
@@ -234,16 +234,16 @@ impl<'a> StoredCounter<'a> {
                 let at = total::clock(total, self.shard.clock(now));
                 let lead = total::clock_lead(total);
                 let foreign = self.cells(Role::Foreign).filter_map(foreign::read);
-                let foreign: SmallVec<[SeriesRef<'_>; INLINE_CELLS]> =
+                let foreign: SmallVec<SeriesRef<'_>, INLINE_CELLS> =
                     foreign.map(|series| series.ahead_by(lead)).collect();
                 // Only a token or leaky bucket uses the writer ids, for its record of each live writer's charges.
-                let deleted: SmallVec<[u64; 2]> =
+                let deleted: SmallVec<u64, 2> =
                     self.cells(Role::Tombstone).map(cell::writer).collect();
                 let writers = BucketWriters::new(writer, &deleted);
                 merge::local_series(&rule, state, at, &foreign, writers)
             }
             // Only a ban has no rule. Bans do not add up, so this total includes no foreign series.
-            None => SeriesWords::from_slice(state.words),
+            None => SeriesWords::from(state.words),
         };
         Some(OwnedSeries {
             writer,
@@ -318,7 +318,7 @@ const fn writer_clock(now: Nanos, clock_offset: u64) -> u64 {
 /// The counts of a foreign series, without the spare words that its cell has for growth.
 fn without_padding(cell: &[u64], words: &[u64]) -> SeriesWords {
     let in_use = cell::rule_of(cell).map_or(words.len(), |rule| merge::words_in_use(&rule, words));
-    SeriesWords::from_slice(words.get(..in_use).unwrap_or(words))
+    SeriesWords::from(words.get(..in_use).unwrap_or(words))
 }
 
 /// Whether a cell counts its key's charges, counts its reported failures, or records its ban.

@@ -212,8 +212,8 @@ fn add_up(
 /// What a counter holds, without the counts.
 struct Candidates {
     /// Oldest first.
-    series: SmallVec<[Candidate; 4]>,
-    tombstones: SmallVec<[Span; 2]>,
+    series: SmallVec<Candidate, 4>,
+    tombstones: SmallVec<Span, 2>,
 }
 
 struct Candidate {
@@ -228,8 +228,8 @@ struct Candidate {
 impl Candidates {
     /// Also removes the expired series, which would widen a sum for nothing.
     fn of(shard: &mut Shard, at: ClockReading, id: CounterId) -> Self {
-        let (mut series, mut tombstones) = (SmallVec::<[Candidate; 4]>::new(), SmallVec::new());
-        let mut expired = SmallVec::<[u64; 2]>::new();
+        let (mut series, mut tombstones) = (SmallVec::<Candidate, 4>::new(), SmallVec::new());
+        let mut expired = SmallVec::<u64, 2>::new();
         shard.table.visit_counter(id, |_, cell| {
             let writer = shard.writer_ids.of_cell(id.key, cell);
             match cell::role(cell) {

@@ -148,7 +148,7 @@ pub(super) fn store(shard: &mut Shard, at: ClockReading, incoming: &Incoming<'_>
     update_total(shard, at, incoming, old);
     if incoming.is_sum() {
         let copies = shard.table.foreign_series(id).into_iter();
-        let mut parts: SmallVec<[u64; 4]> = copies.map(|copy| copy.writer).collect();
+        let mut parts: SmallVec<u64, 4> = copies.map(|copy| copy.writer).collect();
         parts.retain(|part| supersedes(writer, *part));
         for part in parts {
             shard.table.remove_writer(id, part);
@@ -185,7 +185,7 @@ fn update_total(
     let own_writer = shard.writer_ids.of_total(id.key, cell);
 
     let other_copies = shard.table.series_except(id, writer);
-    let others: SmallVec<[_; 4]> = other_copies.iter().map(OwnedSeries::borrowed).collect();
+    let others: SmallVec<_, 4> = other_copies.iter().map(OwnedSeries::borrowed).collect();
     let update = SeriesUpdate {
         writer,
         others: &others,

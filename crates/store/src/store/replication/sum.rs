@@ -145,7 +145,7 @@ impl Sum {
         rule: &Rule,
         series: &[SeriesRef<'_>],
     ) -> Self {
-        let mut all = SmallVec::<[_; 2]>::from_slice(series);
+        let mut all = SmallVec::<_, 2>::from(series);
         let oldest = series
             .iter()
             .min_by_key(|it| continuation::seniority(rule, at, **it));
@@ -201,7 +201,7 @@ impl Sum {
         all: &[OwnedSeries],
     ) -> Self {
         let base = base.borrowed();
-        let mut all: SmallVec<[_; 2]> = all.iter().map(OwnedSeries::borrowed).collect();
+        let mut all: SmallVec<_, 2> = all.iter().map(OwnedSeries::borrowed).collect();
         let lead = ClockLead::align_with(rule, base, true, &mut all);
         let mut sum = Self::with_lead(table, at, id, rule, &all, lead);
         merge::inherit_charges(rule, &mut sum.words, at.now, Some(base), [base].into_iter());

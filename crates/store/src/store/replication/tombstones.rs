@@ -38,7 +38,7 @@ pub(in crate::store) fn delete_counter(shard: &mut Shard, at: ClockReading, id: 
     // This store's own series is stored in the counter's total, the sum of all series.
     let total = shard.table.total(id);
     let local_writer = total.map(|total| shard.writer_ids.of_total(id.key, total));
-    let mut tombstones: SmallVec<[Tombstone; 4]> = SmallVec::new();
+    let mut tombstones: SmallVec<Tombstone, 4> = SmallVec::new();
     shard.table.visit_counter(id, |_, cell| {
         tombstones.extend(tombstone_for(shard, at, id.key, cell));
     });

@@ -132,15 +132,15 @@ fn ring_words_after(
     update: SeriesUpdate<'_>,
 ) -> usize {
     // First try a cheap overestimate, which counts the received entries twice: in the ring, and on their own.
-    let old_and_new: SmallVec<[_; 4]> = update.before().chain(update.new).collect();
+    let old_and_new: SmallVec<_, 4> = update.before().chain(update.new).collect();
     let overestimate = merge::words_needed(rule, Some(ring.words), &old_and_new);
     if overestimate <= ring.words.len() {
         return overestimate;
     }
 
     // Otherwise count exactly: this store's own entries, plus all other stores' entries after the update.
-    let before: SmallVec<[_; 4]> = update.before().collect();
-    let after: SmallVec<[_; 4]> = update.after().collect();
+    let before: SmallVec<_, 4> = update.before().collect();
+    let after: SmallVec<_, 4> = update.after().collect();
     let unused_by_rings = BucketWriters::new(BASELINE_WRITER, &[]);
     let own = merge::local_series(rule, ring, at, &before, unused_by_rings);
     length::round_up_ring(merge::words_needed(rule, Some(&own), &after))

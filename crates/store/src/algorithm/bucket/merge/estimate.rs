@@ -37,7 +37,7 @@ pub(super) struct Estimate {
     pub(super) level: Parts,
     pub(super) own: WriterProgress,
     /// The other writers' progress, as far as this writer has received it.
-    pub(super) others: SmallVec<[WriterProgress; 2]>,
+    pub(super) others: SmallVec<WriterProgress, 2>,
 }
 
 impl Estimate {
@@ -83,8 +83,8 @@ pub(super) fn decode_all<'a>(
     series: impl Iterator<Item = SeriesRef<'a>>,
     now: Nanos,
     local: WriterProgress,
-) -> SmallVec<[Estimate; 2]> {
-    let mut estimates: SmallVec<[_; 2]> = series.map(|it| Estimate::new(it, now)).collect();
+) -> SmallVec<Estimate, 2> {
+    let mut estimates: SmallVec<_, 2> = series.map(|it| Estimate::new(it, now)).collect();
     restate_all(&mut estimates, Some(local));
     estimates
 }
@@ -151,7 +151,7 @@ impl Missing {
 /// All estimates of one bucket.
 pub(super) struct Estimates<'a> {
     /// Sorted by level, which [`Self::missing_from`] relies on.
-    highest_first: SmallVec<[Estimate; 2]>,
+    highest_first: SmallVec<Estimate, 2>,
     writers: DisjointWriters,
     deleted: &'a [u64],
     window: Window,
@@ -163,7 +163,7 @@ impl<'a> Estimates<'a> {
         estimates: impl Iterator<Item = Estimate>,
         deleted: &'a [u64],
     ) -> Self {
-        let mut highest_first: SmallVec<[Estimate; 2]> = estimates.collect();
+        let mut highest_first: SmallVec<Estimate, 2> = estimates.collect();
         let writers = restate_all(&mut highest_first, None);
         highest_first.sort_by_key(|it| (Reverse(it.level), it.own.writer));
         Self {

@@ -33,7 +33,7 @@ impl WriterProgress {
 /// One level may include a sum, and another its parts. Both must be stated in the same terms, or each would seem to
 /// miss the units of the other.
 #[derive(Debug)]
-pub(super) struct DisjointWriters(SmallVec<[WriterProgress; 4]>);
+pub(super) struct DisjointWriters(SmallVec<WriterProgress, 4>);
 
 impl DisjointWriters {
     /// `first_hand` is the progress that each series has of its own writer. `listed` is what they have of others, and
@@ -42,7 +42,7 @@ impl DisjointWriters {
         first_hand: impl Iterator<Item = WriterProgress>,
         listed: impl Iterator<Item = WriterProgress>,
     ) -> Self {
-        let mut writers: SmallVec<[_; 4]> = first_hand.collect();
+        let mut writers: SmallVec<_, 4> = first_hand.collect();
         let is_absent_sum = |listed: &WriterProgress| {
             Span::of(listed.writer).is_sum() && writers.iter().all(|it| it.writer != listed.writer)
         };
@@ -102,7 +102,7 @@ impl Growth {
 
 /// The newest known progress of each writer, in order of first appearance.
 #[derive(Clone, Debug, Default)]
-pub(super) struct VersionVector(SmallVec<[WriterProgress; 4]>);
+pub(super) struct VersionVector(SmallVec<WriterProgress, 4>);
 
 impl VersionVector {
     pub(super) fn iter(&self) -> impl Iterator<Item = WriterProgress> {

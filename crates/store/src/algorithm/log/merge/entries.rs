@@ -54,7 +54,7 @@ impl EntryKind {
 #[derive(Debug)]
 pub(super) struct Entries {
     kind: EntryKind,
-    list: SmallVec<[MergeEntry; 4]>,
+    list: SmallVec<MergeEntry, 4>,
 }
 
 impl Entries {
@@ -151,9 +151,9 @@ impl Entries {
         if !self.kind.matches_by_instant() || old.clock_offset == new.clock_offset {
             return;
         }
-        let mut new_charges: SmallVec<[Entry; 4]> = Ring::new(new.words).entries().collect();
+        let mut new_charges: SmallVec<Entry, 4> = Ring::new(new.words).entries().collect();
         new_charges.sort_unstable_by_key(|charge| charge.instant);
-        let mut moved: SmallVec<[MergeEntry; 4]> = SmallVec::new();
+        let mut moved: SmallVec<MergeEntry, 4> = SmallVec::new();
         for old_charge in Ring::new(old.words).entries() {
             // On the clock of the node that made it, the charge has the same instant in both versions.
             let foreign_instant = old_charge.instant;

@@ -260,7 +260,7 @@ proptest! {
                 .iter()
                 .enumerate()
                 .map(|(index, (words, updated_at, offset))| {
-                    let mut words = SeriesWords::from_slice(words);
+                    let mut words = SeriesWords::from(words.as_slice());
                     if small {
                         words.iter_mut().for_each(|word| *word %= 5);
                     }
