@@ -1,5 +1,5 @@
 # What .ci/install requires, for .ci/hosted. Rust is pinned, so that a new lint cannot fail an unrelated change.
-FROM rust:1.95-bookworm
+FROM rust:1.100-bookworm
 
 COPY --from=node:20-bookworm-slim /usr/local /usr/local
 COPY --from=mambaorg/micromamba:2.9.0 /bin/micromamba /usr/local/bin/

@@ -61,7 +61,7 @@ jobs:
       fail-fast: false
       matrix:
         # The first is `rust-version` of Cargo.toml.
-        toolchain: ["1.95", stable]
+        toolchain: ["1.100", stable]
     env:
       RUSTUP_TOOLCHAIN: ${{ matrix.toolchain }}
     steps:
