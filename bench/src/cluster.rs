@@ -137,7 +137,7 @@ impl Cluster {
 
 impl Node {
     pub(crate) fn http(&self) -> anyhow::Result<SocketAddr> {
-        let address = self.http.strip_prefix("http://").unwrap_or(&self.http);
+        let address = self.http.trim_prefix("http://");
         address
             .parse()
             .with_context(|| format!("node {} listens at {address:?}", self.id))

@@ -129,7 +129,7 @@ struct Follower {
 
 impl Follower {
     /// Picks up changes of the policy and the token. After an error, the last good ones stay in use.
-    async fn track_policy(&self, mut connection: Connection) -> std::convert::Infallible {
+    async fn track_policy(&self, mut connection: Connection) -> ! {
         let mut last_error = None;
         loop {
             sleep(POLICY_INTERVAL).await;

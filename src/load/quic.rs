@@ -258,7 +258,7 @@ impl Pipeline {
 pub fn put_frame(out: &mut Vec<u8>, id: u64, body: &[u8]) {
     let Ok(()) = frame::put(out, id, |out| {
         out.extend_from_slice(body);
-        Ok::<(), std::convert::Infallible>(())
+        Ok::<(), !>(())
     });
 }
 

@@ -1,6 +1,6 @@
 //! A bare hyper server that reads the body and sends a fixed response. It uses one thread, which is fastest.
 
-use std::{convert::Infallible, fs, net::Ipv4Addr};
+use std::{fs, net::Ipv4Addr};
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
@@ -71,10 +71,7 @@ async fn serve(canned: Canned) -> anyhow::Result<()> {
     }
 }
 
-async fn answer(
-    request: Request<Incoming>,
-    canned: Canned,
-) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn answer(request: Request<Incoming>, canned: Canned) -> Result<Response<Full<Bytes>>, !> {
     if let Ok(body) = request.into_body().collect().await {
         std::hint::black_box(body.to_bytes());
     }

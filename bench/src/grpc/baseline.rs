@@ -3,7 +3,6 @@
 //! It runs tonic's unary handler directly on hyper, without the router and middleware of tonic's transport.
 
 use std::{
-    convert::Infallible,
     future::{Ready, ready},
     hint::black_box,
     io::{Write as _, stdout},
@@ -32,7 +31,7 @@ pub(crate) async fn run() -> anyhow::Result<()> {
         stream.set_nodelay(true)?;
         let service = service_fn(|request| {
             Box::pin(async {
-                Ok::<_, Infallible>(Grpc::new(ProstCodec::new()).unary(AlwaysOk, request).await)
+                Ok::<_, !>(Grpc::new(ProstCodec::new()).unary(AlwaysOk, request).await)
             })
         });
         tokio::spawn(

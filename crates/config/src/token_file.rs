@@ -225,10 +225,7 @@ fn unwrapped(text: &str) -> Result<String, EntryError> {
         token = value;
     }
     for quote in ['"', '\''] {
-        token = token
-            .strip_prefix(quote)
-            .and_then(|rest| rest.strip_suffix(quote))
-            .unwrap_or(token);
+        token = token.strip_circumfix(quote, quote).unwrap_or(token);
     }
     for prefix in ["authorization: ", "bearer "] {
         if let Some((start, rest)) = token.split_at_checked(prefix.len())

@@ -121,9 +121,7 @@ pub fn seed(text: &str) -> Result<Seed, ValueError> {
 }
 
 fn parse_seed(text: &str) -> Option<Seed> {
-    let bare = text
-        .strip_prefix('[')
-        .and_then(|rest| rest.strip_suffix(']'));
+    let bare = text.strip_circumfix('[', ']');
     let without_port = bare
         .unwrap_or(text)
         .parse()
@@ -137,7 +135,7 @@ fn parse_seed(text: &str) -> Option<Seed> {
         None => (text, DEFAULT_PORT),
     };
     // Accept the spelling of `seeds` in node.toml as well.
-    let host = host.strip_prefix("dns:").unwrap_or(host);
+    let host = host.trim_prefix("dns:");
     let is_name = host.len() <= 254
         && host
             .bytes()

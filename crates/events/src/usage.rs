@@ -279,11 +279,7 @@ pub fn is_report_column(name: &str) -> bool {
 
 /// Removes the apostrophes that the CSV adds to a value.
 pub fn cell_value(cell: &str) -> String {
-    Vec::from_iter(
-        cell.split(';')
-            .map(|part| part.strip_prefix('\'').unwrap_or(part)),
-    )
-    .join(";")
+    Vec::from_iter(cell.split(';').map(|part| part.trim_prefix('\''))).join(";")
 }
 
 /// A cell that a spreadsheet reads as text. An apostrophe precedes what it would take for a formula or a number.

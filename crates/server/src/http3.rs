@@ -4,7 +4,7 @@
 
 mod bounded;
 
-use std::{convert::Infallible, io, pin::pin, sync::Arc, time::Duration};
+use std::{io, pin::pin, sync::Arc, time::Duration};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use h3::{
@@ -181,7 +181,7 @@ async fn serve_request(
 
 /// Prevents QUIC's idle timeout while a response is held. quinn cannot ping a single connection, but it announces
 /// a widened window in a packet that the client must acknowledge.
-async fn keep_alive(quic: &Connection) -> Infallible {
+async fn keep_alive(quic: &Connection) -> ! {
     loop {
         sleep(KEEP_ALIVE).await;
         quic.set_receive_window((RECEIVE_WINDOW - 1).into());

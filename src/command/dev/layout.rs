@@ -135,11 +135,7 @@ fn last_error(log: &str) -> String {
         .rposition(|line| line.starts_with(ERROR_PREFIX));
     let from = error.unwrap_or_else(|| lines.len().saturating_sub(1));
     let message = lines.get(from..).unwrap_or_default().join("\n");
-    match message
-        .strip_prefix(ERROR_PREFIX)
-        .unwrap_or(&message)
-        .trim()
-    {
+    match message.trim_prefix(ERROR_PREFIX).trim() {
         "" => "nothing was logged".to_owned(),
         message => message.to_owned(),
     }

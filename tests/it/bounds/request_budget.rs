@@ -4,7 +4,6 @@ mod headroom;
 mod heads;
 
 use std::{
-    convert::Infallible,
     fs,
     io::{Read as _, Write as _},
     time::Duration,
@@ -234,7 +233,7 @@ async fn send_http2(stream: TcpStream, head: http::request::Builder, bytes: Byte
     // hyper takes the next chunk only when flow control has room for it.
     let chunks = (0..bytes.len()).step_by(1 << 14).map(move |start| {
         let chunk = bytes.slice(start..bytes.len().min(start + (1 << 14)));
-        Ok::<_, Infallible>(Frame::data(chunk))
+        Ok::<_, !>(Frame::data(chunk))
     });
     let (sending, sent) = oneshot::channel::<()>();
     let stall = stream::once(async move {

@@ -257,9 +257,7 @@ impl Operator for FakeOperator {
     fn remove_override(&self, id: OverrideId) -> BoxFuture<'_, Result<(), OverrideError>> {
         let listed = self.overrides(None, 3).unwrap();
         let is_listed = listed.iter().any(|entry| entry.id == id);
-        Box::pin(ready(
-            is_listed.then_some(()).ok_or(OverrideError::UnknownId),
-        ))
+        Box::pin(ready(is_listed.ok_or(OverrideError::UnknownId)))
     }
 
     fn commit(&self) -> BoxFuture<'_, Result<(), OverrideError>> {

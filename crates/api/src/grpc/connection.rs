@@ -1,7 +1,6 @@
 //! Serves one connection: the TLS handshake, HTTP/2, and GOAWAY when the connection must end.
 
 use std::{
-    convert::Infallible,
     error::Error,
     io,
     pin::{Pin, pin},
@@ -99,7 +98,7 @@ async fn run(
             if withdrawal::is_requested(request.headers()) {
                 withdrawal::let_hyper_see_reset().await;
             }
-            Ok::<_, Infallible>(session.call(request).await)
+            Ok::<_, !>(session.call(request).await)
         })
     });
     let connection = http2::Builder::new(TokioExecutor::new())

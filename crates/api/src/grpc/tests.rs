@@ -1,7 +1,6 @@
 //! The transport's bounds and shutdown, over in-memory streams in virtual time.
 
 use std::{
-    convert::Infallible,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -120,7 +119,7 @@ fn whole(bytes: &[u8]) -> Body {
 }
 
 fn stalled(bytes: &[u8]) -> Body {
-    let first = Ok::<_, Infallible>(Frame::data(Bytes::copy_from_slice(bytes)));
+    let first = Ok::<_, !>(Frame::data(Bytes::copy_from_slice(bytes)));
     Body::new(StreamBody::new(
         stream::iter([first]).chain(stream::pending()),
     ))
@@ -248,9 +247,9 @@ async fn a_burst_of_calls_with_separate_end_frames_succeeds() {
     let client = server.client().await;
     assert_eq!(client.code(CHECK, whole(EMPTY)).await, Code::Ok);
     let body = || {
-        Body::new(StreamBody::new(stream::iter([Ok::<_, Infallible>(
-            Frame::data(Bytes::from(EMPTY)),
-        )])))
+        Body::new(StreamBody::new(stream::iter([Ok::<_, !>(Frame::data(
+            Bytes::from(EMPTY),
+        ))])))
     };
     let codes = join_all((0..1024).map(|_| client.code(CHECK, body()))).await;
     assert_eq!(codes, [Code::Ok; 1024]);
@@ -319,7 +318,7 @@ async fn connections_end_at_different_times_before_the_maximum_age_and_finish_th
     assert!(idle.0.is_closed() && !busy.0.is_closed());
     let late = stream::once(async {
         sleep(Duration::from_secs(5)).await;
-        Ok::<_, Infallible>(Frame::data(Bytes::from(EMPTY)))
+        Ok::<_, !>(Frame::data(Bytes::from(EMPTY)))
     });
     assert_eq!(
         busy.code(CHECK, Body::new(StreamBody::new(late))).await,

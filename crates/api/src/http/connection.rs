@@ -10,7 +10,6 @@ mod stream;
 mod timeouts;
 
 use std::{
-    convert::Infallible,
     pin::{Pin, pin},
     sync::Arc,
     time::Duration,
@@ -171,7 +170,7 @@ async fn serve_requests<L: Limiter, O: Operator>(
                             let close = HeaderValue::from_static("close");
                             response.headers_mut().insert(header::CONNECTION, close);
                         }
-                        Ok::<_, Infallible>(response)
+                        Ok::<_, !>(response)
                     })
             });
             let open = || http.open_connections();
@@ -242,7 +241,7 @@ fn handle_stream<L: Limiter, O: Operator>(
     activity: Arc<Activity>,
     budget: Arc<ResponseBudget>,
     mut request: Request<Incoming>,
-) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> {
+) -> impl Future<Output = Result<Response<ResponseBody>, !>> {
     head::reserve(&http.shared.config.budget, &mut request);
     // Each request in progress has a clone. While they are few, so are the buffers that their URIs keep alive.
     if Arc::strong_count(&budget) > MAX_STREAMS as usize {

@@ -110,7 +110,7 @@ struct Header(HeaderName);
 impl<'de> Deserialize<'de> for Header {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let name = text.strip_prefix("header.").unwrap_or(&text);
+        let name = text.trim_prefix("header.");
         let error = |_invalid| {
             D::Error::custom(format!(
                 "{text:?} is not a header name such as \"x-real-ip\""

@@ -286,7 +286,7 @@ fn named_attributes(limit: &RawLimit) -> Vec<(&'static str, Range<usize>, &Strin
 fn unavailable_attribute(name: &str) -> Option<String> {
     let lower = name.trim().trim_start_matches('$').to_ascii_lowercase();
     let lower = lower.replace(['_', '-', ':'], ".");
-    let lower = lower.strip_prefix("request.").unwrap_or(&lower);
+    let lower = lower.trim_prefix("request.");
     let advice = match lower.split_once('.').unwrap_or((lower, "")) {
         ("jwt" | "claim" | "claims", _) => {
             "Tollgate does not read tokens; let the proxy verify the claim and pass it as \"header.NAME\""
@@ -334,7 +334,7 @@ fn forgeable_key(field: &str, name: &str) -> Option<String> {
         "via",
     ];
     let lower = name.to_ascii_lowercase().replace('_', "-");
-    let header = lower.strip_prefix("header.").unwrap_or(&lower);
+    let header = lower.trim_prefix("header.");
     let is_header = lower.starts_with("header.") || lower.starts_with("x-");
     (matches!(field, "key" | "fair_by") && is_header && LISTS_OF_HOPS.contains(&header)).then(|| {
         format!("each visitor chooses the value of {name:?}, and so gets any number of counters; write \"ip\"")

@@ -22,7 +22,7 @@ pub struct JsonError {
 /// # Errors
 /// [`JsonError`] for malformed JSON, an unknown field, a wrong type or a number out of range.
 pub fn parse_request(body: &[u8]) -> Result<Request, JsonError> {
-    let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
+    let body = body.trim_prefix(b"\xef\xbb\xbf");
     let value = serde_json::from_slice(body).map_err(|error| JsonError {
         field: "body",
         message: format!("not JSON: {error}"),

@@ -184,7 +184,7 @@ pub(super) fn cookies<'a>(
 
 /// Removes a cookie's quotes, and the backslash escapes that Python's frameworks read between them: `\k` and `\153`.
 fn unquote(value: &str) -> Cow<'_, str> {
-    let quoted = value.strip_prefix('"').and_then(|it| it.strip_suffix('"'));
+    let quoted = value.strip_circumfix('"', '"');
     let Some(quoted) = quoted.filter(|it| it.contains('\\')) else {
         return Cow::Borrowed(value.trim_matches('"'));
     };

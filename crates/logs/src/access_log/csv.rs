@@ -241,9 +241,7 @@ fn cells(columns: Columns<'_>) -> impl Iterator<Item = Cow<'_, str>> {
 /// Removes padding, and the quotes that padding hid from the CSV parser.
 fn trim(cell: &str) -> &str {
     let trimmed = cell.trim_start_matches('\u{feff}').trim();
-    let unquoted = trimmed
-        .strip_prefix('"')
-        .and_then(|it| it.strip_suffix('"'));
+    let unquoted = trimmed.strip_circumfix('"', '"');
     unquoted
         .filter(|_| !cell.starts_with('"'))
         .unwrap_or(trimmed)

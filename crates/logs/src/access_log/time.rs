@@ -149,10 +149,7 @@ pub(super) fn parse(
 }
 
 fn timestamp(text: &str, offset: Offset) -> Option<Timestamp> {
-    let text = text
-        .strip_prefix('[')
-        .and_then(|it| it.strip_suffix(']'))
-        .unwrap_or(text);
+    let text = text.strip_circumfix('[', ']').unwrap_or(text);
     let bare = match text.rsplit_once(' ') {
         Some((time, "UTC" | "utc" | "GMT" | "Z")) => time,
         // Go writes the zone's name after its offset.
@@ -162,7 +159,7 @@ fn timestamp(text: &str, offset: Offset) -> Option<Timestamp> {
         {
             time
         }
-        _ => text.strip_suffix("UTC").unwrap_or(text),
+        _ => text.trim_suffix("UTC"),
     };
     let offset = if bare == text { offset } else { Offset::UTC };
     let iso = || {

@@ -32,7 +32,7 @@ impl Node {
             |address: &SocketAddr| id_of_address(&address.to_string()).as_ref() == Some(id);
         let member = down.addresses().find(|(_, address)| is_named(address));
         self.forget_voter(member.map_or(id, |(member, _)| member))
-            .or_else(|error| is_seed.then_some(()).ok_or(error))
+            .or_else(|error| is_seed.ok_or(error))
     }
 
     fn forget_voter(&self, id: &NodeId) -> Result<(), ForgetError> {

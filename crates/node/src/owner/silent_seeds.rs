@@ -177,7 +177,7 @@ impl SilentSeed {
 /// The id by which an operator forgets a host or an address. An id stays as it is.
 #[must_use]
 pub fn id_of_address(address: &str) -> Option<NodeId> {
-    let address = address.strip_prefix("dns:").unwrap_or(address);
+    let address = address.trim_prefix("dns:");
     let id = address.replace(['[', ']'], "").replace(':', "_");
     NodeId::new(&String::from_iter(id.chars().take(NodeId::MAX_LENGTH)))
 }

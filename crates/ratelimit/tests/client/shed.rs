@@ -1,7 +1,6 @@
 //! The load shedder in virtual time, in front of a pool of workers with an unbounded queue.
 
 use std::{
-    convert::Infallible,
     ops::Range,
     pin::Pin,
     sync::Arc,
@@ -38,10 +37,10 @@ impl Pool {
 
 impl Service<Request<()>> for Pool {
     type Response = Response<Bytes>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<Bytes>, Infallible>> + Send>>;
+    type Error = !;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<Bytes>, !>> + Send>>;
 
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -1,6 +1,6 @@
 //! Mass failure: measures how long the survivors take to agree on the membership after many nodes crash at once.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use tollgate_node::{Node, Timeouts};
 
@@ -103,7 +103,7 @@ async fn scenario(
     }
 }
 
-async fn report_progress(rig: &Rig, on_progress: &impl Fn(Progress)) -> Infallible {
+async fn report_progress(rig: &Rig, on_progress: &impl Fn(Progress)) -> ! {
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         let nodes = rig.nodes();

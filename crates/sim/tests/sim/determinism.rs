@@ -177,7 +177,7 @@ fn run_with_stall(stall_ms: u64) -> u64 {
         };
         let mut marks = DefaultHasher::new();
         let load = async {
-            for number in 0_u32.. {
+            for number in 0..u32::MAX {
                 for entry in [1, 2].map(|seat| rig.node(Seat(seat)).unwrap()) {
                     let decision = ask(&entry, &[("user", &number.to_string())], 1).await;
                     decision.is_degraded().hash(&mut marks);

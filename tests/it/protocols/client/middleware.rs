@@ -1,7 +1,6 @@
 //! The middleware in an axum router, with a sidecar and with an embedded node.
 
 use std::{
-    convert::Infallible,
     fs,
     io::{self, Write as _},
     net::{SocketAddr, TcpStream},
@@ -259,13 +258,13 @@ fn only_a_timeout_inside_the_layer_is_refunded_and_a_dropped_request_is_logged()
         .route(
             "/inside",
             hanging()
-                .layer::<_, Infallible>(from_fn(time_out))
+                .layer::<_, !>(from_fn(time_out))
                 .layer(paid("inside")),
         )
         .route(
             "/outside",
             hanging()
-                .layer::<_, Infallible>(paid("outside"))
+                .layer::<_, !>(paid("outside"))
                 .layer(from_fn(time_out)),
         )
         .route("/left", hanging().layer(paid("left")));

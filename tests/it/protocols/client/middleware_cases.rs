@@ -1,6 +1,6 @@
 //! The Rust middleware under the cases that all packages share, and under a reload that needs another header.
 
-use std::{convert::Infallible, fs, net::SocketAddr, sync::Arc, time::Duration};
+use std::{fs, net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::{
     Router,
@@ -106,7 +106,7 @@ fn assert_permits(runtime: &Runtime, cluster: &Dev, clients: &[Client; 3], endin
     let job = async move |request: Parts| {
         let wait = async move { drop(waited.acquire().await) };
         if request.uri == "/stream" {
-            return Body::from_stream(stream::once(wait).map(|()| Ok::<_, Infallible>("last")));
+            return Body::from_stream(stream::once(wait).map(|()| Ok::<_, !>("last")));
         }
         wait.await;
         assert_ne!(request.uri, "/raise");

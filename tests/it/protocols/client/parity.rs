@@ -1,7 +1,6 @@
 //! The client and the HTTP API give the same results.
 
 use std::{
-    convert::Infallible,
     future::{Ready, ready},
     task::{Context, Poll},
 };
@@ -230,10 +229,10 @@ struct Empty;
 
 impl Service<Request<()>> for Empty {
     type Response = Response<Bytes>;
-    type Error = Infallible;
-    type Future = Ready<Result<Response<Bytes>, Infallible>>;
+    type Error = !;
+    type Future = Ready<Result<Response<Bytes>, !>>;
 
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

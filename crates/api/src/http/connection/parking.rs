@@ -5,7 +5,6 @@
 //! connections within a second.
 
 use std::{
-    convert::Infallible,
     pin::Pin,
     task::{Context, Poll, ready},
 };
@@ -38,7 +37,7 @@ pub(super) struct Parking<'a, S, F: HttpService<Incoming>> {
 impl<'a, S, F> Parking<'a, S, F>
 where
     S: ByteStream,
-    F: HttpService<Incoming, ResBody = ResponseBody, Error = Infallible> + Unpin,
+    F: HttpService<Incoming, ResBody = ResponseBody, Error = !> + Unpin,
 {
     pub(super) fn new(
         builder: Builder,
@@ -91,7 +90,7 @@ where
 impl<S, F> Future for Parking<'_, S, F>
 where
     S: ByteStream,
-    F: HttpService<Incoming, ResBody = ResponseBody, Error = Infallible> + Unpin,
+    F: HttpService<Incoming, ResBody = ResponseBody, Error = !> + Unpin,
 {
     type Output = hyper::Result<()>;
 

@@ -403,7 +403,7 @@ fn counter_response(
         unlimited_by,
     });
     // Append the counter's state in the same form as in a decision.
-    let open = json.strip_suffix(b"}").unwrap_or(&json);
+    let open = json.trim_suffix(b"}");
     let mut body = BytesMut::from(open);
     body.extend_from_slice(b",");
     write_limit_members(&mut body, &view.state);

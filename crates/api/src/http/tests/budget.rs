@@ -1,6 +1,6 @@
 //! Request bodies draw on the request budget.
 
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
@@ -21,7 +21,7 @@ use crate::{
 /// Sends a check and `padding` spaces in two chunks, and returns the status.
 async fn post(tester: &Tester, path: &str, padding: usize, stalls: bool) -> u16 {
     let chunks = [Bytes::from(BODY), Bytes::from(" ".repeat(padding))];
-    let frames = stream::iter(chunks.map(|chunk| Ok::<_, Infallible>(Frame::data(chunk))));
+    let frames = stream::iter(chunks.map(|chunk| Ok::<_, !>(Frame::data(chunk))));
     let body = StreamBody::new(frames.chain(stream::pending().take(stalls.into())));
     let request = Request::post(path).body(body).unwrap();
     let (head, body) = tester

@@ -1,6 +1,6 @@
 //! HTTP/2 with prior knowledge, on the same listener as HTTP/1.
 
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
@@ -158,7 +158,7 @@ async fn a_rejection_over_http_2_waits_briefly_for_the_body() {
             let start = Instant::now();
             let body = StreamBody::new(stream::once(async move {
                 sleep_until(start + Duration::from_millis(body_after_ms)).await;
-                Ok::<_, Infallible>(Frame::data(Bytes::from_static(b"{}")))
+                Ok::<_, !>(Frame::data(Bytes::from_static(b"{}")))
             }));
             let request = Request::builder().method(&method).uri(path);
             let request = request.version(version).body(body).unwrap();

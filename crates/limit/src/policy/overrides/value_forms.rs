@@ -170,7 +170,7 @@ fn http(name: &str, value: &str, rules: &AttributeRules) -> String {
         // spelled like that path: `josé` becomes `jos%C3%A9`, and `Bob` becomes `bob` if the path ignores case.
         Some(("route", _)) => {
             let path = canonical("path", &http("path", &format!("/{value}"), rules), rules);
-            path.strip_prefix('/').unwrap_or(&path).to_owned()
+            path.trim_prefix('/').to_owned()
         }
         Some(("header", _)) if headers::is_authorization(name) => {
             headers::authorization(value).into_owned()

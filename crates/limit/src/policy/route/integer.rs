@@ -31,7 +31,7 @@ pub(super) fn canonical(encoded: &str) -> Option<String> {
 
 /// What `int` and pydantic accept.
 fn as_python_reads(text: &str) -> Option<String> {
-    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let unsigned = text.trim_prefix(['+', '-']);
     let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
     let digits = whole.chars().filter(|it| *it != '_').map(ascii_digit);
     let digits: String = digits.collect::<Option<_>>()?;

@@ -31,7 +31,7 @@ fn assert_few_marks(size: u8) {
         let stage = RefCell::new("");
         let mut checks = JoinSet::new();
         let load = async {
-            for number in 0.. {
+            for number in 0..usize::MAX {
                 let entries = rig.entries();
                 if !entries.is_empty() {
                     let node = rig.node(entries[number % entries.len()]).unwrap();

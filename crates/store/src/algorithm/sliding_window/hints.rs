@@ -200,7 +200,7 @@ impl Hints<&mut [u64]> {
     /// Sets the rate to that of `limit`. If it rises, the knees no longer hold.
     #[inline]
     pub(super) fn adopt_limit(&mut self, limit: u64) {
-        let exponent = (u64::BITS - MANTISSA_BITS).saturating_sub(limit.leading_zeros());
+        let exponent = limit.bit_width().saturating_sub(MANTISSA_BITS);
         let bits = u64::from(exponent) << MANTISSA_BITS | limit.unbounded_shr(exponent);
         let bits = u16::try_from(bits.max(1)).unwrap_or(1);
         // Zero is the rate of a new ring.

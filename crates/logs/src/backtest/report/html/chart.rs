@@ -181,7 +181,7 @@ fn proportion(part: u64, whole: u64, length: u64) -> u64 {
 /// One plus the binary logarithm, in eighths; 0 for 0.
 fn logarithm(count: u64) -> u64 {
     // The eighth power of up to 16 bits fits in 128.
-    let dropped = (u64::BITS - count.leading_zeros()).saturating_sub(16);
+    let dropped = count.bit_width().saturating_sub(16);
     let eighths = u128::from(count >> dropped).pow(8).checked_ilog2();
     eighths.map_or(0, |eighths| u64::from(8 + eighths + 8 * dropped))
 }
