@@ -279,6 +279,8 @@ pub(crate) fn with_advice(message: String, error: &(dyn StdError + 'static)) -> 
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use tokio::{
         io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
         net::TcpListener,
@@ -332,10 +334,7 @@ mod tests {
             let mut node = Connection::new(url.parse().unwrap());
             assert_eq!(node.call(Call::read("/a")).await.unwrap().status, 307);
             let dropped = node.call(Call::read("/b")).await;
-            assert!(
-                matches!(dropped, Err(CallError::Broken { .. })),
-                "{dropped:?}"
-            );
+            assert_matches!(dropped, Err(CallError::Broken { .. }));
             assert_eq!(node.call(Call::read("/c")).await.unwrap().status, 204);
         };
         tokio::join!(server, client);

@@ -270,6 +270,8 @@ fn failed(path: &Path, step: &'static str, source: io::Error) -> DataDirError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::{DataDir, DataDirError};
 
     #[test]
@@ -291,7 +293,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let first = DataDir::open(folder.path()).unwrap();
         let second = DataDir::open(folder.path());
-        assert!(matches!(second, Err(DataDirError::InUse { .. })));
+        assert_matches!(second, Err(DataDirError::InUse { .. }));
         assert!(DataDir::is_held(folder.path()));
         drop(first);
         assert!(!DataDir::is_held(folder.path()));
@@ -304,10 +306,7 @@ mod tests {
         let opened = DataDir::open(folder.path()).unwrap();
         for damaged in ["many", "-1", "", "18446744073709551615"] {
             std::fs::write(folder.path().join("generation"), damaged).unwrap();
-            assert!(matches!(
-                opened.last_generation(),
-                Err(DataDirError::Damaged { .. })
-            ));
+            assert_matches!(opened.last_generation(), Err(DataDirError::Damaged { .. }));
         }
     }
 }

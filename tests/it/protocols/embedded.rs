@@ -1,6 +1,7 @@
 //! Nodes inside this process, alone and beside ordinary ones.
 
 use std::{
+    assert_matches,
     net::{SocketAddr, TcpListener, UdpSocket},
     time::Duration,
 };
@@ -120,10 +121,10 @@ fn both_clients_pause_and_reserve_with_a_ttl() {
         assert!(error.to_string().contains("at most one hour"), "{error}");
         // A receipt's age is known to two seconds.
         hold(Duration::from_secs(4));
-        assert!(matches!(
+        assert_matches!(
             client.refund(&brief.receipt).await,
             Err(CallError::Rejected(_))
-        ));
+        );
         client
             .settle(&lasting.receipt, &Usage::new().cost(7))
             .await
@@ -233,14 +234,12 @@ fn each_mistake_has_a_typed_error_that_names_its_cause() {
     let valid = || Builder::from_text(POLICIES);
 
     let wrong = error(Builder::from_text(POLICIES.replace("'1h' }", "'soon' }")));
-    assert!(
-        matches!(&wrong, StartError::Config(ConfigError::Mistake(mistake)) if mistake.line == 2),
-        "{wrong}"
-    );
-    assert!(matches!(
+    assert_matches!(&wrong, StartError::Config(ConfigError::Mistake(mistake)) if mistake.line == 2,
+        "{wrong}");
+    assert_matches!(
         error(Builder::from_file("absent.toml")),
         StartError::Config(ConfigError::Unreadable { .. })
-    ));
+    );
 
     let (udp, tcp) = (
         UdpSocket::bind(LOOPBACK).unwrap(),
@@ -249,16 +248,11 @@ fn each_mistake_has_a_typed_error_that_names_its_cause() {
     let (udp, tcp) = (udp.local_addr().unwrap(), tcp.local_addr().unwrap());
     for (builder, busy) in [(valid().listen(udp), udp), (valid().http(tcp), tcp)] {
         let error = error(builder);
-        assert!(
-            matches!(&error, StartError::Bind { address, .. } if *address == busy.to_string()),
-            "{error}"
-        );
+        assert_matches!(&error, StartError::Bind { address, .. } if *address == busy.to_string(),
+            "{error}");
     }
 
-    assert!(matches!(
-        error(valid().seeds(["127.0.0.1:1"])),
-        StartError::NoSecret
-    ));
+    assert_matches!(error(valid().seeds(["127.0.0.1:1"])), StartError::NoSecret);
     for builder in [
         valid().secret("hunter2"),
         valid().secret(""),
@@ -266,8 +260,9 @@ fn each_mistake_has_a_typed_error_that_names_its_cause() {
     ] {
         assert!(!format!("{builder:?}").contains("hunter2"));
         let error = error(builder);
-        assert!(
-            matches!(error, StartError::Config(ConfigError::Secret { .. })),
+        assert_matches!(
+            error,
+            StartError::Config(ConfigError::Secret { .. }),
             "{error}"
         );
         assert!(!error.to_string().contains("hunter2"));

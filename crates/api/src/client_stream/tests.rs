@@ -3,6 +3,7 @@
 mod inline;
 
 use std::{
+    assert_matches,
     sync::{Arc, OnceLock, atomic::Ordering},
     time::Duration,
 };
@@ -275,11 +276,11 @@ async fn an_invalid_frame_header_gets_a_fault_and_ends_the_stream() {
         assert_eq!(client.next().await.unwrap().0, 1);
         assert!(client.next().await.is_none());
         let ended = timeout(DEADLINE, client.served).await.unwrap().unwrap();
-        assert!(matches!(ended, Err(StreamError::Frame(_))), "{ended:?}");
+        assert_matches!(ended, Err(StreamError::Frame(_)));
     }
     let mut client = Client::new(1 << 16);
     client.send(&framed(1, &policy("api", &[]))[..20]).await;
-    assert!(matches!(client.end().await, Err(StreamError::Truncated)));
+    assert_matches!(client.end().await, Err(StreamError::Truncated));
 }
 
 #[tokio::test(start_paused = true)]

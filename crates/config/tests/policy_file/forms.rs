@@ -1,5 +1,7 @@
 //! Costs, routes, numbers from the request, billing periods and bans: errors, warnings and what a check selects.
 
+use std::assert_matches;
+
 use tollgate_limit::{Attributes, Cost, LimitCheck};
 
 use super::{HEAD, accepted, error_line};
@@ -197,10 +199,8 @@ fn a_form_that_misleads_gets_one_warning() {
         (MONTH, "starts = { from = 'cookie.day' }", "an end user"),
     ] {
         let found = warnings(base, lines);
-        assert!(
-            matches!(&found[..], [only] if only.contains(expected)),
-            "{lines}: {found:?}"
-        );
+        assert_matches!(&found[..], [only] if only.contains(expected),
+            "{lines}: {found:?}");
     }
 }
 
@@ -214,10 +214,8 @@ fn a_subtraction_in_a_cost_gets_a_warning_and_a_hyphenated_name_does_not() {
         "'header.x-input-header.x-cached'",
     ] {
         let found = warnings(MINUTE, &format!("cost = {cost}"));
-        assert!(
-            matches!(&found[..], [only] if only.contains("a cost cannot subtract")),
-            "{cost}: {found:?}"
-        );
+        assert_matches!(&found[..], [only] if only.contains("a cost cannot subtract"),
+            "{cost}: {found:?}");
     }
     for lines in [
         "cost = 'header.x-read+header.x-written'",
@@ -246,10 +244,8 @@ fn a_parameter_in_a_path_gets_the_route_to_write() {
     ] {
         let found = warnings(MINUTE, &format!("match.path = '/books/{segment}/pages'"));
         let expected = "write route = \"/books/{id}/pages\"";
-        assert!(
-            matches!(&found[..], [only] if only.contains(expected)),
-            "{segment}: {found:?}"
-        );
+        assert_matches!(&found[..], [only] if only.contains(expected),
+            "{segment}: {found:?}");
     }
     for (base, lines) in [
         (MINUTE, &*format!("cost = 1\n{tokens}")),

@@ -1,5 +1,7 @@
 //! Other limiters' notation gets a warning with the right form. Advice on a limit that may work is only a note.
 
+use std::assert_matches;
+
 use super::{HEAD, accepted};
 
 fn file(lines: &str) -> String {
@@ -45,10 +47,8 @@ fn another_limiters_notation_gets_the_right_form() {
         ("match.'query.a|query.b' = '*'", "match = [{"),
     ] {
         let settings = accepted(&file(lines)).settings;
-        assert!(
-            matches!(settings.warnings(), [only] if only.to_string().contains(right)),
-            "{lines}: {settings:?}"
-        );
+        assert_matches!(settings.warnings(), [only] if only.to_string().contains(right),
+            "{lines}: {settings:?}");
     }
 }
 

@@ -210,6 +210,8 @@ fn scale((whole, fraction): (u128, &str), unit: u128) -> Option<u128> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use tollgate_limit::Nanos;
 
     use super::{TimeError, parse_time};
@@ -264,10 +266,7 @@ mod tests {
             "é/é",
         ] {
             let error = parse_time(text).unwrap_err();
-            assert!(
-                matches!(error, TimeError::Malformed { .. }),
-                "{text:?}: {error}"
-            );
+            assert_matches!(error, TimeError::Malformed { .. }, "{text:?}: {error}");
         }
         for text in [
             "1969-12-31T23:59:59Z",
@@ -275,10 +274,7 @@ mod tests {
             "99999999999999999999",
         ] {
             let error = parse_time(text).unwrap_err();
-            assert!(
-                matches!(error, TimeError::OutOfRange { .. }),
-                "{text:?}: {error}"
-            );
+            assert_matches!(error, TimeError::OutOfRange { .. }, "{text:?}: {error}");
         }
         let long = parse_time(&"x".repeat(1 << 20)).unwrap_err().to_string();
         assert!(long.len() < 400, "{}", long.len());

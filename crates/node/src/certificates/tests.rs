@@ -1,5 +1,7 @@
 //! Tests of issuing certificates.
 
+use std::assert_matches;
+
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, pem::PemObject as _};
 use tollgate_cluster::{ClusterName, Role};
 use tollgate_limit::NodeId;
@@ -138,21 +140,21 @@ fn a_ca_round_trips_through_pem() {
         key: "nonsense".to_owned(),
         ..pem.clone()
     };
-    assert!(matches!(
+    assert_matches!(
         Authority::from_pem(&no_key),
         Err(IssueError::AuthorityKey(_))
-    ));
+    );
     let no_certificate = Pem {
         certificate: "nonsense".to_owned(),
         ..pem
     };
     let refused = Authority::from_pem(&no_certificate);
-    assert!(matches!(refused, Err(IssueError::AuthorityCertificate(_))));
+    assert_matches!(refused, Err(IssueError::AuthorityCertificate(_)));
     let leaf = authority().issue_client("billing", leaf()).unwrap();
-    assert!(matches!(
+    assert_matches!(
         Authority::from_pem(&leaf),
         Err(IssueError::AuthorityCertificate(_))
-    ));
+    );
 }
 
 #[test]

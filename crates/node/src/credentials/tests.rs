@@ -1,5 +1,7 @@
 //! Tests of the validation of credentials, and a CA for the other tests of this crate.
 
+use std::assert_matches;
+
 use super::*;
 use crate::{
     certificates::{AUTHORITY_SPAN, Authority, LEAF_SPAN, Pem, Validity},
@@ -133,10 +135,7 @@ fn each_mistake_has_its_own_error() {
         CredentialsError::NotValidYet
     );
     let stranger = read(&self::authority(), &leaf, NOW).unwrap_err();
-    assert!(
-        matches!(stranger, CredentialsError::NotIssued { .. }),
-        "{stranger}"
-    );
+    assert_matches!(stranger, CredentialsError::NotIssued { .. }, "{stranger}");
     let (found, expected) = (node("n2"), node("n1"));
     let other_node = read(&authority, &issue(&authority, "n2"), NOW).unwrap_err();
     assert_eq!(other_node, CredentialsError::OtherNode { found, expected });

@@ -1,6 +1,6 @@
 //! The peer server over real streams: its handling of invalid input, and its invariants.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use quinn::Connection;
 use tollgate_limit::{
@@ -156,7 +156,7 @@ async fn a_peer_that_sends_malformed_frames_is_disconnected() {
     // The owner keeps serving, on a new connection and on the existing ones.
     let ping = [hello_frame, request(&Request::Ping)].concat();
     let replies = replies_to(&cluster, &ping, 1).await;
-    assert!(matches!(reply(&replies[0]), Reply::Pong { .. }));
+    assert_matches!(reply(&replies[0]), Reply::Pong { .. });
     let key = cluster.owned_by(1, "user", 0);
     assert!(cluster.check(0, &[("user", &key)]).await.is_allowed());
 }
@@ -200,7 +200,7 @@ async fn an_unknown_version_and_a_foreign_key_get_error_replies() {
     ];
     let replies = replies_to(&cluster, &bytes.concat(), 2).await;
     let placement = owner.view().placement.fingerprint();
-    assert!(matches!(reply(&replies[0]), Reply::Fault(_)));
+    assert_matches!(reply(&replies[0]), Reply::Fault(_));
     assert_eq!(reply(&replies[1]), Reply::NotOwner { placement });
 }
 
@@ -233,7 +233,7 @@ async fn requests_of_a_newer_peer_are_unsupported_and_the_stream_continues() {
     for (body, what) in replies.iter().zip(faults.into_iter().flatten()) {
         assert_eq!(reply(body), Reply::Fault(format!("unsupported {what}")));
     }
-    assert!(matches!(reply(&replies[6]), Reply::Pong { .. }));
+    assert_matches!(reply(&replies[6]), Reply::Pong { .. });
 }
 
 fn rule(limit: u64) -> Rule {
@@ -317,7 +317,7 @@ async fn send_on_link(
 /// The `used` value in the response to a check of one limit.
 fn verdict_used(body: &[u8]) -> u64 {
     let body = &mut &*body;
-    assert!(matches!(read_reply(body).unwrap(), Reply::Verdicts(_)));
+    assert_matches!(read_reply(body).unwrap(), Reply::Verdicts(_));
     read_verdict(body).unwrap().used
 }
 

@@ -3,6 +3,7 @@
 #![expect(clippy::print_stdout, reason = "the time that was measured")]
 
 use std::{
+    assert_matches,
     net::{Ipv4Addr, SocketAddr},
     sync::Arc,
     time::Duration,
@@ -105,7 +106,7 @@ async fn a_new_node_on_an_old_address_is_not_told_that_it_is_refused() {
     let result =
         super::authentication::identify_dialled(dialled.connection, &incoming.node, Some(&old))
             .await;
-    assert!(matches!(result, Err(DialError::OtherNode { .. })));
+    assert_matches!(result, Err(DialError::OtherNode { .. }));
     let end = incoming.connection.closed().await;
     assert_eq!(CloseCode::of(&end), Some(CloseCode::NORMAL), "{end}");
 }
@@ -194,7 +195,7 @@ async fn a_client_without_a_certificate_is_admitted_only_if_clients_are_open() {
                 Ok(connection) => timeout(TIMEOUT, connection.closed()).await.unwrap(),
                 Err(error) => error,
             };
-            assert!(matches!(end, ConnectionError::ConnectionClosed(_)), "{end}");
+            assert_matches!(end, ConnectionError::ConnectionClosed(_), "{end}");
         }
     }
 }
@@ -238,7 +239,7 @@ async fn an_unknown_protocol_is_refused() {
     let ca = TestCa::new("prod");
     let (n1, _accepted) = start(&ca.credentials("n1"), Clients::Open, any_port());
     let end = end(&anonymous_client(&ca, b"h3"), &n1).await;
-    assert!(matches!(end, ConnectionError::ConnectionClosed(_)), "{end}");
+    assert_matches!(end, ConnectionError::ConnectionClosed(_), "{end}");
 }
 
 #[tokio::test]

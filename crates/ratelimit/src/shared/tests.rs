@@ -1,6 +1,6 @@
 //! Tests of the shared state, in virtual time and without a network.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use tokio::time;
 use tollgate_limit::{CheckId, Decision};
@@ -84,7 +84,7 @@ async fn a_call_with_the_default_deadline_tells_the_node_so_and_outlasts_400_ms(
     let mut call = ask(&shared, "p").unwrap();
     assert_eq!(ids(&shared.state.lock().unsent), [LONG_TIMEOUT_ID + 1]);
     time::advance(Duration::from_millis(400)).await;
-    assert!(matches!(shared.expire(clock::now()), Expiry::At(_)));
+    assert_matches!(shared.expire(clock::now()), Expiry::At(_));
     assert_eq!(shared.complete(1, Err(fault())), Err(UnknownId));
     assert_eq!(shared.complete(LONG_TIMEOUT_ID + 1, Err(fault())), Ok(()));
     assert_eq!(call.try_recv(), Ok(Err(CheckError::Fault(fault()))));
@@ -304,13 +304,10 @@ async fn a_node_that_answers_only_probes_is_down_until_it_answers_a_call() {
     let call = ask_patiently(&shared).unwrap();
     let waited = wait_for(&shared, &call, || answer_probes(&shared)).await;
     assert_eq!(waited, MAX_UNANSWERED + MAX_SILENCE);
-    assert!(matches!(
-        call.await,
-        Ok(Err(CheckError::DeadlineExceeded { .. }))
-    ));
+    assert_matches!(call.await, Ok(Err(CheckError::DeadlineExceeded { .. })));
     for _ in 0..3 {
         let error = ask_patiently(&shared).unwrap_err();
-        assert!(matches!(error, CheckError::DeadlineExceeded { .. }));
+        assert_matches!(error, CheckError::DeadlineExceeded { .. });
     }
     assert_eq!(
         ids(&shared.state.lock().unsent),

@@ -1,6 +1,6 @@
 //! Each call in flight gets its own response or error.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use tokio::{task::JoinSet, time::timeout};
 use tollgate_ratelimit::{CheckError, ClientConfig, Fault, FaultKind, Pairs, Subject};
@@ -115,6 +115,6 @@ async fn an_unencodable_check_does_not_affect_others() {
         attributes: Pairs::new(),
     };
     let error = client.check(&large).await.unwrap_err();
-    assert!(matches!(error, CheckError::Unsendable(_)), "{error}");
+    assert_matches!(error, CheckError::Unsendable(_), "{error}");
     assert!(client.check(&check(2)).await.is_ok());
 }

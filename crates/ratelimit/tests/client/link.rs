@@ -1,6 +1,6 @@
 //! Connection loss and reconnection.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use quinn::ConnectionError;
 use tokio::{sync::Notify, time::timeout};
@@ -88,10 +88,8 @@ async fn calls_in_flight_end_with_their_connection() {
     node.stop().await;
     let end = timeout(LONG / 2, call).await.expect("hangs").unwrap();
     let error = end.unwrap_err();
-    assert!(
-        matches!(&error, CheckError::ConnectionLost { cause } if cause.contains("closed")),
-        "{error}"
-    );
+    assert_matches!(&error, CheckError::ConnectionLost { cause } if cause.contains("closed"),
+        "{error}");
     assert!(error.is_transient());
 }
 
@@ -106,9 +104,9 @@ async fn calls_fail_immediately_while_disconnected() {
         .await
         .expect("waits");
     let error = end.unwrap_err();
-    assert!(matches!(error, CheckError::Disconnected { .. }), "{error}");
+    assert_matches!(error, CheckError::Disconnected { .. }, "{error}");
     let waited = client.connected(Duration::from_millis(20)).await;
-    assert!(matches!(waited, Err(CheckError::Disconnected { .. })));
+    assert_matches!(waited, Err(CheckError::Disconnected { .. }));
 }
 
 #[tokio::test]
@@ -189,10 +187,8 @@ async fn malformed(what: &str, behaviour: Behaviour, code: u32) {
     let (one, two) = timeout(LONG / 2, calls).await.expect("hangs");
     for end in [one, two] {
         let error = end.unwrap_err();
-        assert!(
-            matches!(&error, CheckError::ConnectionLost { cause } if cause.contains(what)),
-            "{what}: {error}"
-        );
+        assert_matches!(&error, CheckError::ConnectionLost { cause } if cause.contains(what),
+            "{what}: {error}");
     }
     assert_closed(node.closed().await, code);
 }

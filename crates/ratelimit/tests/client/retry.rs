@@ -1,6 +1,6 @@
 //! Retries of refused and failed checks.
 
-use std::{sync::atomic::AtomicUsize, time::Duration};
+use std::{assert_matches, sync::atomic::AtomicUsize, time::Duration};
 
 use tokio::time::timeout;
 use tollgate_limit::Nanos;
@@ -80,7 +80,7 @@ async fn an_invalid_check_is_not_retried() {
     let check = check(1);
     let asked = timeout(LONG / 4, client.check_with_retry(&check, endless));
     let end = asked.await.expect("asks again");
-    assert!(matches!(end, Err(CheckError::Fault(_))));
+    assert_matches!(end, Err(CheckError::Fault(_)));
 }
 
 #[tokio::test]

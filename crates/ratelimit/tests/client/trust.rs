@@ -1,6 +1,6 @@
 //! Certificate verification by the client and by the node.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use tollgate_ratelimit::{CheckError, Client, ClientConfig, ConfigError, Credentials};
 
@@ -96,21 +96,12 @@ async fn an_invalid_configuration_is_rejected() {
         change(&mut config);
         Client::start(config).expect_err("started")
     };
-    assert!(matches!(with(|c| c.servers.clear()), ConfigError::Servers));
-    assert!(matches!(
-        with(|c| c.deadline = Duration::ZERO),
-        ConfigError::Deadline
-    ));
-    assert!(matches!(
-        with(|c| c.max_in_flight = 0),
-        ConfigError::InFlight
-    ));
-    assert!(matches!(
-        with(|c| c.trust.authorities.clear()),
-        ConfigError::Tls(_)
-    ));
+    assert_matches!(with(|c| c.servers.clear()), ConfigError::Servers);
+    assert_matches!(with(|c| c.deadline = Duration::ZERO), ConfigError::Deadline);
+    assert_matches!(with(|c| c.max_in_flight = 0), ConfigError::InFlight);
+    assert_matches!(with(|c| c.trust.authorities.clear()), ConfigError::Tls(_));
     let name = with(|c| c.server_name = Some("no name".to_owned()));
-    assert!(matches!(name, ConfigError::ServerName { .. }));
+    assert_matches!(name, ConfigError::ServerName { .. });
 }
 
 #[test]
@@ -118,5 +109,5 @@ fn starting_outside_a_runtime_fails() {
     let authority = Authority::new();
     let servers = vec!["127.0.0.1:1".parse().unwrap()];
     let error = Client::start(ClientConfig::new("test", servers, authority.trust()));
-    assert!(matches!(error, Err(ConfigError::NoRuntime)));
+    assert_matches!(error, Err(ConfigError::NoRuntime));
 }

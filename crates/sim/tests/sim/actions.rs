@@ -1,5 +1,7 @@
 //! Refunds, settles, releases and reports for keys that another node owns.
 
+use std::assert_matches;
+
 use tollgate_limit::{
     Action, ActionError, AlgorithmSpec, BanSpec, Counted, Ending, LimitSpec, Nanos, Outcome, Reason,
 };
@@ -323,7 +325,7 @@ fn an_action_that_does_not_apply_is_an_error_and_leaves_the_receipt_usable() {
         let charge = receipt(entry, &ask(entry, &[("user", &*user)], 4).await);
         for action in [Action::Release, Action::Report(Ending::Failure)] {
             let nothing = act(entry, &charge, action).await;
-            assert!(matches!(nothing, Err(ActionError::Nothing { .. })));
+            assert_matches!(nothing, Err(ActionError::Nothing { .. }));
         }
         assert_eq!(used_in(&act(entry, &charge, Action::Refund).await), 0);
     });

@@ -1,6 +1,6 @@
 //! The counters of Envoy's service and `CL.THROTTLE` on a cluster of three.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 use tollgate_cluster::Switch;
@@ -80,10 +80,7 @@ fn concurrent_batches_share_one_count_and_need_no_round_trip_per_charge() {
                 ..LinkConditions::default()
             });
             let (start, charges) = (network.now(), vec![counter.charge(1); 1000]);
-            assert!(matches!(
-                roles.owner.count(&charges[..100], None),
-                NowOrLater::Now(_)
-            ));
+            assert_matches!(roles.owner.count(&charges[..100], None), NowOrLater::Now(_));
             let (first, second) = tokio::join!(
                 batch(&roles.entry, &charges),
                 batch(&roles.standby, &charges)

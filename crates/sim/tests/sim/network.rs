@@ -1,6 +1,6 @@
 //! Tests of the simulated network with bare sockets.
 
-use std::{future::poll_fn, io::IoSliceMut, net::SocketAddr, time::Duration};
+use std::{assert_matches, future::poll_fn, io::IoSliceMut, net::SocketAddr, time::Duration};
 
 use quinn::{
     AsyncUdpSocket,
@@ -223,7 +223,7 @@ fn an_unplugged_socket_neither_sends_nor_receives() {
 #[test]
 fn a_scenario_that_never_finishes_times_out() {
     let run = Simulation::run(4, async |_simulation| std::future::pending::<()>().await);
-    assert!(matches!(run, Err(RunError::Stuck { seed: 4, .. })));
+    assert_matches!(run, Err(RunError::Stuck { seed: 4, .. }));
 }
 
 #[test]

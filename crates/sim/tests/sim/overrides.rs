@@ -1,6 +1,6 @@
 //! Overrides, blocks and switches reach every node, and survive partitions, crashes, old disks and wrong clocks.
 
-use std::{io::ErrorKind, sync::Arc, time::Duration};
+use std::{assert_matches, io::ErrorKind, sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 use tollgate_cluster::Switch;
@@ -360,10 +360,7 @@ fn a_change_that_cannot_be_saved_applies_and_is_not_acknowledged() {
         ] {
             disk.set_fault(Some(fault));
             let result = node(rig, 1).set_overrides(vec![block(user)]).await;
-            assert!(
-                matches!(result, Err(OverrideError::NotSaved(_))),
-                "{result:?}"
-            );
+            assert_matches!(result, Err(OverrideError::NotSaved(_)));
             assert!(!ask(&node(rig, 1), &[("user", user)], 1).await.is_allowed());
         }
         assert!(node(rig, 1).status().overrides.save_error.is_some());

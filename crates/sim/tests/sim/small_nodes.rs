@@ -1,6 +1,6 @@
 //! P7 on nodes with little memory: neither new keys nor settlements reset a quota, and no receipt works twice.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{assert_matches, ops::Range, sync::Arc, time::Duration};
 
 use tokio::{
     task::JoinSet,
@@ -118,8 +118,9 @@ impl SmallCluster {
     async fn assert_exact(&self, when: &str) {
         for (used, node) in self.used.iter().zip(self.entries()) {
             let again = act(&node, used, settling(100)).await;
-            assert!(
-                matches!(again, Err(ActionError::Used | ActionError::Unknown)),
+            assert_matches!(
+                again,
+                Err(ActionError::Used | ActionError::Unknown),
                 "{when}: {again:?}"
             );
         }

@@ -1,6 +1,6 @@
 //! The trace spans of a check that involves several nodes.
 
-use std::{num::NonZeroU64, time::Duration};
+use std::{assert_matches, num::NonZeroU64, time::Duration};
 
 use tokio::{sync::mpsc, time::timeout};
 use tollgate_limit::{Call, Cost, TraceContext};
@@ -75,11 +75,9 @@ fn the_owner_emits_a_span() {
     let spans = spans(|_rig| {});
     assert_nested(&spans);
     let did: Vec<_> = spans.iter().map(|span| &span.did).collect();
-    assert!(
-        matches!(
-            did[..],
-            [SpanOperation::Decide(1), SpanOperation::Answer(_)]
-        ),
+    assert_matches!(
+        did[..],
+        [SpanOperation::Decide(1), SpanOperation::Answer(_)],
         "{did:?}"
     );
 }
@@ -105,11 +103,9 @@ fn a_deciding_standby_emits_a_span() {
     let spans = spans(|rig| drop(rig.crash(OWNER)));
     assert_nested(&spans);
     let did: Vec<_> = spans.iter().map(|span| &span.did).collect();
-    assert!(
-        matches!(
-            did[..],
-            [SpanOperation::Decide(1), SpanOperation::Answer(_)]
-        ),
+    assert_matches!(
+        did[..],
+        [SpanOperation::Decide(1), SpanOperation::Answer(_)],
         "{did:?}"
     );
 }

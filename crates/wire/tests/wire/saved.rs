@@ -1,6 +1,6 @@
 //! The exact bytes of saved records and of the recovery status.
 
-use std::borrow::Cow;
+use std::{assert_matches, borrow::Cow};
 
 use tollgate_limit::{
     Cost, CounterKind, CounterRequest, KeyHash, LimitId, Mode, Nanos, NodeId, SlotSet,
@@ -76,7 +76,7 @@ fn a_limit_id_follows_its_batch_as_an_empty_batch() {
     let bytes = [20, 30, 0, 1, 0, 2, 3, 4, 5, 6, 7, 0, 0, 77, 0, 0];
     for (bytes, limit) in [(&bytes[..], 77), (&bytes[..12], 0)] {
         let (at, record) = Record::take(&mut &*bytes).unwrap();
-        assert!(matches!(&record, Record::Series(batch) if batch[0].key.limit() == LimitId(limit)));
+        assert_matches!(&record, Record::Series(batch) if batch[0].key.limit() == LimitId(limit));
         let mut encoded = Vec::new();
         record.put(&mut encoded, at).unwrap();
         assert_eq!(encoded, bytes);

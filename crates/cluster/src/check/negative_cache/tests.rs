@@ -2,6 +2,8 @@
 
 mod model;
 
+use std::assert_matches;
+
 use tollgate_limit::{
     Algorithm, Concurrency, CounterRequest, Enforcement, Mode, Nanos, Outcome, Reason, Rule,
     Verdict,
@@ -281,10 +283,10 @@ fn a_sweep_removes_entries_long_after_they_expire() {
     cache.sweep(before);
     assert_eq!(cache.len(), 1);
     let until = end.saturating_add(at(50));
-    assert!(matches!(
+    assert_matches!(
         cache.lookup_or_probe(before, until, &request(1, 1)),
         Probe(_)
-    ));
+    );
     cache.sweep(end);
     assert_eq!(cache.len(), 1, "a probe is in flight");
     assert_eq!(cache.lookup_or_probe(until, LATER, &request(1, 1)), Nothing);

@@ -1,6 +1,6 @@
 //! How a limit applies: addresses, long values, tiers, costs, shares, exemptions.
 
-use std::collections::HashSet;
+use std::{assert_matches, collections::HashSet};
 
 use super::{attributes, limit, policy, spec};
 use crate::{
@@ -190,7 +190,7 @@ fn a_cost_comes_from_an_attribute() {
         " 1",
     ] {
         let error = cost(wrong).expect_err(wrong);
-        assert!(matches!(error, CheckError::NoCost { .. }), "{error:?}");
+        assert_matches!(error, CheckError::NoCost { .. });
     }
     let mut proxied = Attributes::new();
     proxied.insert_proxied("user", "7");

@@ -1,5 +1,7 @@
 //! Compiling specs: the fields that errors name, and the defaults.
 
+use std::assert_matches;
+
 use super::{HASH_KEY, limit, spec};
 use crate::{
     calendar::CalendarUnit,
@@ -146,6 +148,6 @@ fn omitted_parameters_get_their_defaults() {
     };
     let blocked = limit(LimitSpec::new("n", Amount::Fixed(0), blocked));
     let rule = blocked.representative_rule().expect("it is limited");
-    assert!(matches!(rule.algorithm, Algorithm::TokenBucket(_)));
+    assert_matches!(rule.algorithm, Algorithm::TokenBucket(_));
     assert_eq!(rule.capacity(), 0, "a block has no burst");
 }

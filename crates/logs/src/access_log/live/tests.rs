@@ -1,5 +1,7 @@
 //! Which rows are reported, and for which address.
 
+use std::assert_matches;
+
 use serde_json::Value;
 
 use super::*;
@@ -163,10 +165,8 @@ fn a_missing_attribute_and_a_lone_proxy_are_named_once() {
             .unwrap();
         warnings.extend(log.take_warnings(false));
     }
-    assert!(
-        matches!(&*warnings, [tokens, host, proxy] if tokens.contains("guessed tokens") && host.contains("uses host") && proxy.contains("10.0.0.1")),
-        "{warnings:?}"
-    );
+    assert_matches!(&*warnings, [tokens, host, proxy] if tokens.contains("guessed tokens") && host.contains("uses host") && proxy.contains("10.0.0.1"),
+        "{warnings:?}");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Logs of every form, whole and broken.
 
-use std::io::Write as _;
+use std::{assert_matches, io::Write as _};
 
 use tempfile::NamedTempFile;
 use tollgate_limit::{Cost, MAX_UNITS, Nanos};
@@ -101,8 +101,8 @@ fn json_gives_every_scalar_member() {
     );
     let lines: Vec<_> = faults.iter().map(|(line, ..)| *line).collect();
     assert_eq!(lines, [5, 6, 7, 8], "{faults:?}");
-    assert!(matches!(&faults[0].2, Fault::Absent { name } if name == "time"));
-    assert!(matches!(&faults[2].2, Fault::NotJson(_)));
+    assert_matches!(&faults[0].2, Fault::Absent { name } if name == "time");
+    assert_matches!(&faults[2].2, Fault::NotJson(_));
 }
 
 #[test]
@@ -173,14 +173,14 @@ fn an_overlong_line_is_truncated() {
     );
     let file = file(&text);
     let mut log = Log::open(file.path(), Some(Form::AccessLog), fields(&["ip"], &[])).unwrap();
-    assert!(matches!(
+    assert_matches!(
         log.next_reading().unwrap(),
         Some(Reading::Fault {
             line: 1,
             lines: 1,
             why: Fault::NotAnEntry
         })
-    ));
+    );
     for seconds in [6, 7] {
         let Some(Reading::Request(it)) = log.next_reading().unwrap() else {
             panic!("line {seconds} is a request");
@@ -209,18 +209,18 @@ fn missing_columns_are_reported_on_opening() {
         "has no column `tokens`; its columns are time, user"
     );
     let log = "10.0.0.1 - - [01/Jan/1970:00:00:05 +0000] \"GET / HTTP/1.1\" 200 1\n";
-    assert!(matches!(
+    assert_matches!(
         open(log, Some("time"), &[]),
         OpenError::NotOfAccessLogs { .. }
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         open(log, None, &["tokens"]),
         OpenError::NotOfAccessLogs { .. }
-    ));
-    assert!(matches!(open("hello\n", None, &[]), OpenError::UnknownForm));
-    assert!(matches!(open("", None, &[]), OpenError::UnknownForm));
+    );
+    assert_matches!(open("hello\n", None, &[]), OpenError::UnknownForm);
+    assert_matches!(open("", None, &[]), OpenError::UnknownForm);
     let missing = Log::open("/nonexistent".as_ref(), None, Fields::default());
-    assert!(matches!(missing, Err(OpenError::Io(_))));
+    assert_matches!(missing, Err(OpenError::Io(_)));
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn costs_are_bounded() {
     let text = format!("time,n\n1,{MAX_UNITS}\n2,{}\n", MAX_UNITS + 1);
     let (requests, faults) = read(text, Form::Csv, fields(&[], &["n"]));
     assert_eq!(requests, [request(2, 1, MAX_UNITS, "")]);
-    assert!(matches!(&faults[..], [(3, 1, Fault::Cost { .. })]));
+    assert_matches!(&faults[..], [(3, 1, Fault::Cost { .. })]);
 }
 
 #[test]

@@ -2,6 +2,8 @@
 
 mod alternatives;
 
+use std::assert_matches;
+
 use tollgate_limit::{
     AlgorithmSpec, Amount, CheckError, ConditionSpec, Cost, CostSpec, HashKey, Limit, LimitSpec,
     Nanos, Policies, SetAsideSpec, TierNumber, TierTable,
@@ -94,10 +96,7 @@ fn an_unmatched_limit_is_skipped_and_a_missing_attribute_is_an_error() {
             .map(drop)
     };
     assert_eq!(check(["PUT", "a"]), Ok(()));
-    assert!(matches!(
-        check(["GET", ""]),
-        Err(CheckError::Required { .. })
-    ));
+    assert_matches!(check(["GET", ""]), Err(CheckError::Required { .. }));
     assert_eq!(check(["GET", "a"]), Ok(()));
     assert_eq!(decisions(&outcomes), [(0, true)]);
 }

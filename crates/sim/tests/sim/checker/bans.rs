@@ -1,5 +1,7 @@
 //! Histories of a limit that bans for a minute after two failures.
 
+use std::assert_matches;
+
 use tollgate_limit::{Ban, Reason};
 use tollgate_sim::{
     Violation, check,
@@ -32,10 +34,10 @@ fn a_ban_needs_enough_failures() {
         )
     };
     assert_eq!(banned(failures(2)), []);
-    assert!(matches!(
+    assert_matches!(
         *banned(failures(1)),
         [Violation::BannedEarly { failures: 1, .. }]
-    ));
+    );
 }
 
 #[test]
@@ -43,10 +45,7 @@ fn a_ban_holds_for_its_length() {
     assert_eq!(check(&failures(1).admit(59_000, 1).0), []);
     assert_eq!(check(&failures(2).admit(61_000, 1).0), []);
     let found = check(&failures(2).admit(59_000, 1).0);
-    assert!(
-        matches!(*found, [Violation::BanIgnored { .. }]),
-        "{found:?}"
-    );
+    assert_matches!(*found, [Violation::BanIgnored { .. }], "{found:?}");
 }
 
 #[test]
@@ -61,5 +60,5 @@ fn a_crash_may_lose_a_ban_only_before_it_is_replicated() {
         check(&history)
     };
     assert_eq!(crash_at(400), []);
-    assert!(matches!(*crash_at(600), [Violation::BanIgnored { .. }]));
+    assert_matches!(*crash_at(600), [Violation::BanIgnored { .. }]);
 }

@@ -1,5 +1,7 @@
 //! Histories with two owners, false owners and needless failovers.
 
+use std::assert_matches;
+
 use tollgate_limit::DecidedBy;
 
 use super::{BootId, Builder, Copied, Fault, Held, at, log, node};
@@ -91,10 +93,7 @@ fn sampled_holds_expose_a_false_owner_except_during_a_handoff() {
         check(&history)
     };
     assert_eq!(decided_by_another_at(990), []);
-    assert!(matches!(
-        *decided_by_another_at(1_200),
-        [Violation::NoOwner { .. }]
-    ));
+    assert_matches!(*decided_by_another_at(1_200), [Violation::NoOwner { .. }]);
 }
 
 #[test]
@@ -113,10 +112,7 @@ fn a_slow_link_excuses_a_standby_only_while_its_effects_last() {
         check(&history)
     };
     assert_eq!(slowed_until(5_000), []);
-    assert!(matches!(
-        *slowed_until(4_999),
-        [Violation::NeedlessStandby { .. }]
-    ));
+    assert_matches!(*slowed_until(4_999), [Violation::NeedlessStandby { .. }]);
 }
 
 #[test]

@@ -158,6 +158,8 @@ fn length_at(ban: &Ban, level: u64) -> Nanos {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
     use tollgate_limit::{Ban, Nanos};
 
@@ -191,14 +193,14 @@ mod tests {
         assert_eq!(remaining(&words, now), hours(2));
         let end = now.saturating_add(hours(2));
         let forgotten = end.saturating_add(hours(48));
-        assert!(matches!(
+        assert_matches!(
             EvictionClass::of_ban(&words, now),
             EvictionClass::AtLimit { .. }
-        ));
-        assert!(matches!(
+        );
+        assert_matches!(
             EvictionClass::of_ban(&words, end),
             EvictionClass::BelowLimit { .. }
-        ));
+        );
         assert_eq!(
             EvictionClass::of_ban(&words, forgotten),
             EvictionClass::Empty

@@ -1,5 +1,7 @@
 //! Each bound is enforced on its own, and a value just inside it decodes.
 
+use std::assert_matches;
+
 use tollgate_limit::{Rule, Window};
 use tollgate_wire::{
     CodecError, decode_gossip, encode_gossip,
@@ -174,9 +176,7 @@ fn checks_out_of_range_are_refused() {
     let requests = u8::try_from(MAX_ASKS).unwrap();
     refused_request(&format!("02 01 00 {:02x}", requests + 1));
     let head = read_request(&mut &*unhex(&format!("02 01 00 {requests:02x}")));
-    assert!(
-        matches!(head, Ok(Request::Check(CheckHead { requests: read, .. })) if read == requests)
-    );
+    assert_matches!(head, Ok(Request::Check(CheckHead { requests: read, .. })) if read == requests);
     for way in ["06", "07"] {
         refused_request(&format!("{way} 01 00 00 01 02 03"));
         refused_request(&format!("{way} 01 00 {:02x} 01 02 03", requests + 1));

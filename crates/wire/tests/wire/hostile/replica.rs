@@ -1,5 +1,7 @@
 //! Malformed and oversized messages on a replication stream.
 
+use std::assert_matches;
+
 use allocation_counter::measure;
 use tollgate_limit::{Body, Series, SlotSet};
 use tollgate_wire::{
@@ -247,7 +249,7 @@ fn node_names_are_bounded() {
         put_verdicts(&mut body, Some(&attribution), &[allowed()]).map(|()| body)
     };
     let body = put("n".repeat(64)).unwrap();
-    assert!(matches!(read_reply(&mut &*body), Ok(Reply::Verdicts(_))));
+    assert_matches!(read_reply(&mut &*body), Ok(Reply::Verdicts(_)));
     assert_eq!(put("n".repeat(65)), Err(CodecError::TooLarge));
     let longer = [&body[..2], &[65], &body[3..67], b"n", &body[67..]].concat();
     assert_eq!(read_reply(&mut &*longer), Err(CodecError::Malformed));

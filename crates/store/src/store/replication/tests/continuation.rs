@@ -1,5 +1,7 @@
 //! A counter keeps one series through handoffs and failures, and its counts stay exact.
 
+use std::assert_matches;
+
 use tollgate_limit::series::Body;
 
 use super::*;
@@ -320,7 +322,7 @@ fn a_continued_log_grows_to_its_limit() {
         panic!("one series");
     };
     assert_eq!(series.writer, writer);
-    assert!(matches!(&series.body, Body::Counts { words, .. } if words.len() == 2 + 3 * 200));
+    assert_matches!(&series.body, Body::Counts { words, .. } if words.len() == 2 + 3 * 200);
 }
 
 #[test]

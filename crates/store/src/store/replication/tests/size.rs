@@ -1,5 +1,7 @@
 //! A counter takes no more memory after a restart or a handoff, and keeps its limit and its slice boundaries.
 
+use std::assert_matches;
+
 use tollgate_limit::{
     MAX_UNITS,
     series::{Body, WriterId},
@@ -140,7 +142,7 @@ fn a_continued_total_records_a_limit_of_any_size() {
             };
             assert_eq!(series.writer, writer_of(&first));
             let limit = request.rule.recorded_capacity();
-            assert!(matches!(series.body, Body::Counts { seen, .. } if seen == limit));
+            assert_matches!(series.body, Body::Counts { seen, .. } if seen == limit);
         }
         store.lock(0).table.assert_invariants();
     }
@@ -160,7 +162,7 @@ fn a_continued_bucket_adopts_a_limit_of_any_size() {
         merge_all(&store, later(1), &exported(&other, later(1), &slots));
         let local = exported(&store, later(1), &slots).remove(0);
         assert_eq!(local.writer, writer_of(&first));
-        assert!(matches!(local.body, Body::Counts { seen, .. } if seen == MAX_UNITS));
+        assert_matches!(local.body, Body::Counts { seen, .. } if seen == MAX_UNITS);
     }
 }
 
