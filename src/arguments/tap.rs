@@ -39,9 +39,10 @@ fn site_url(text: &str) -> Result<Url, &'static str> {
 }
 
 fn header(text: &str) -> Result<(HeaderName, HeaderValue), &'static str> {
-    let parsed = text
-        .split_once(':')
-        .and_then(|(name, value)| Some((name.parse().ok()?, value.trim().parse().ok()?)));
+    let parsed = text.split_once(':').and_then(|(name, value)| {
+        let value = HeaderValue::from_bytes(value.trim().as_bytes());
+        Some((name.parse().ok()?, value.ok()?))
+    });
     match parsed.ok_or("expected NAME:VALUE")? {
         (name, _) if name == USER_AGENT => {
             Err("the command recognises its requests by their own User-Agent")

@@ -242,7 +242,7 @@ fn the_wiring_test_names_a_header_that_does_not_arrive() {
         ),
         ("x_id:1", 1, "underscores_in_headers"),
         ("cookie:a=1;sid=2", 1, "reads cookie.sid, which"),
-        ("cookie:a=1 --header x-unread:1", 0, "ok: "),
+        ("cookie:a=1 --header x-unread:é", 0, "ok: "),
     ];
     let site = site_that_drops_headers(&dev, 3 * cases.len());
     let path = "/v1/forward-auth/default";

@@ -137,7 +137,7 @@ async fn send(app: &Router, request: &str) -> Response<String> {
     let (method, target) = lines.next().unwrap().split_once(' ').unwrap();
     let mut request = Request::builder().method(method).uri(target);
     for (name, value) in lines.filter_map(|line| line.split_once(": ")) {
-        request = request.header(name, value);
+        request = request.header(name, value.as_bytes());
     }
     let response = app.clone().call(request.body(Body::empty()).unwrap()).await;
     let (head, body) = response.unwrap().into_parts();
