@@ -32,8 +32,6 @@ use crate::service::Service;
 const MAX_STREAMS: u16 = 128;
 /// The most bytes of a request's headers.
 const MAX_HEAD: u64 = 64 << 10;
-/// `h3` remembers each request that failed before its headers, so a connection ends after this many failures.
-const MAX_FAILED_REQUESTS: usize = 10_000;
 /// How long the last responses get to arrive. Closing a QUIC connection discards unacknowledged data.
 const LINGER: Duration = Duration::from_secs(1);
 /// Well below the idle timeouts that QUIC endpoints commonly use.
@@ -93,8 +91,8 @@ async fn serve_connection(
     let mut server = timeout(config.header_timeout, handshake).await??;
 
     let mut expiry = pin!(timeout(accepted.max_age, until_set(draining)));
-    let (mut requests, mut failures) = (JoinSet::new(), 0);
-    while failures < MAX_FAILED_REQUESTS {
+    let mut requests = JoinSet::new();
+    loop {
         tokio::select! {
             // QUIC's stream limit alone would not bound requests that the client cancels.
             next = server.accept(), if requests.len() < MAX_STREAMS.into() => {
@@ -104,7 +102,6 @@ async fn serve_connection(
             Some(result) = requests.join_next() => {
                 if let Err(error) = result? {
                     debug!(%error, "an HTTP/3 request failed");
-                    failures += 1;
                 }
             }
             () = sleep(config.idle_timeout), if requests.is_empty() => break,

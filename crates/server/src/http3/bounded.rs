@@ -1,7 +1,7 @@
 //! Wraps `h3-quinn` to limit how much `h3` reads from a stream, and to reserve it in the request budget.
 //!
-//! `h3` 0.0.8 buffers every frame other than DATA whole, whatever length it announces. The wrapper also defers
-//! `stop_sending` while a read is pending, because `h3-quinn` 0.0.10 panics in that case.
+//! `h3` buffers up to 1 MiB of headers for each stream. The wrapper also defers `stop_sending` while a read is
+//! pending, because `h3-quinn` sends it only once that read completes.
 
 use std::task::{Context, Poll, ready};
 

@@ -22,6 +22,7 @@ from aioquic.quic.configuration import QuicConfiguration
 QUIC, HTTP, SCENARIO, *ARGUMENTS = sys.argv[1:]
 MIB = 1 << 20
 RECEIPT = re.compile(rb'"id":"[^"]*"')
+RESERVED_FRAME = 0x21
 SERVER_CONTROL_STREAM = 3
 
 
@@ -168,8 +169,14 @@ async def bad_input() -> None:
         # In QPACK, the two zeros start a header block, 0xDD is `accept: */*` and 0xD1 is `:method: GET`.
         large_head = client.begin_raw(encode_frame(FrameType.HEADERS, b"\0\0" + b"\xdd" * 2000))
         assert (await client.finish(large_head)).status == 431
-        huge_head = client.begin_raw(encode_frame(FrameType.HEADERS, bytes(8 * MIB)))
-        assert await client.error(huge_head) == ErrorCode.H3_EXCESSIVE_LOAD
+        padding = client.begin_raw(encode_frame(RESERVED_FRAME, bytes(8 * MIB)))
+        assert await client.error(padding) == ErrorCode.H3_EXCESSIVE_LOAD
+        async with connect() as other:
+            other.begin_raw(encode_frame(FrameType.HEADERS, bytes(MIB + 1)))
+            await other.until(lambda: other.close_code is not None)
+            assert other.close_code == ErrorCode.H3_EXCESSIVE_LOAD
+        largest_head = client.begin_raw(encode_frame(FrameType.HEADERS, b"\0\0".ljust(MIB, b"\xdd")))
+        assert (await client.finish(largest_head)).status == 431
         no_path = client.begin_raw(encode_frame(FrameType.HEADERS, b"\0\0\xd1"))
         assert await client.error(no_path) == ErrorCode.H3_MESSAGE_ERROR
 
