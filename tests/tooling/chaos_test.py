@@ -49,6 +49,8 @@ class Chaos(unittest.TestCase):
 
     def test_without_rust_ctrl_c_leaves_nothing_behind(self) -> None:
         self.hide_rust()
+        # A shell's background job ignores SIGINT, and its children would too.
+        signal.signal(signal.SIGINT, signal.default_int_handler)
         policies = f"--policies={ROOT}/examples/paid-api/policies.toml"
         with self.start("--binary", str(BINARY), policies, "--kill=2", "--policy", "api") as chaos:
             self.assertIn("== docker kill node1 node2\n", chaos.stdout or ())
