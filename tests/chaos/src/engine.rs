@@ -30,7 +30,7 @@ impl Engine {
             let binary = std::env::var_os("TOLLGATE_BINARY");
             pack(
                 "docker/Dockerfile",
-                &binary.map_or_else(|| debug_build("tollgate"), PathBuf::from),
+                &binary.map_or_else(debug_build, PathBuf::from),
                 IMAGE,
             );
         });
@@ -38,10 +38,9 @@ impl Engine {
     }
 }
 
-/// The path of a program that Cargo has built with the profile of these tests.
-pub(crate) fn debug_build(name: &str) -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    test.parent().unwrap().with_file_name(name)
+/// The path of the program that `cargo test` builds.
+fn debug_build() -> PathBuf {
+    Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("debug/tollgate")
 }
 
 /// Builds an image around an existing binary. Relative paths start at the root of the checkout.

@@ -97,7 +97,7 @@ const EDGES: [(&str, &[&str]); 18] = [
         &["wire", "api", "config", "server", "ratelimit"],
     ),
     ("crates/sim", &["limit", "store", "wire", "cluster", "node"]),
-    ("bench", &["wire", "ratelimit", "envoy"]),
+    ("bench", &["wire", "tls", "ratelimit", "envoy"]),
 ];
 
 /// The dependencies of a package, for the program and for its tests.
