@@ -3,14 +3,15 @@
 
 use std::{fmt::Debug, sync::LazyLock};
 
+use tollgate_limit::{Cost, CounterKind, CounterRequest, KeyHash, Mode, Nanos, Rule, Series};
 use tollgate_store::{Store, StoreConfig};
-use tollgate_limit::{CounterRequest, Cost, Counter, KeyHash, Mode, Nanos, Rule, Series};
 use tollgate_wire::{
-    CodecError, decode_gossip, encode_gossip,
+    CodecError, decode_gossip,
+    detour::Relayed,
+    encode_gossip,
     frame::{self, MAX_PEER_FRAME},
     identity::Identity,
     peer::{self, MemberStatus, Request},
-    detour::Relayed,
     replica::{
         self, Delivery,
         tokens::{TokenDelivery, TokenOrder},
@@ -90,7 +91,7 @@ fn merge(batch: &[Series]) {
         STORE.merge(NOW, series);
     }
     for series in batch {
-        if let Counter::Charges(algorithm) = series.counter {
+        if let CounterKind::Charges(algorithm) = series.counter {
             decide(series.key, Rule::new(algorithm));
         }
         STORE.remove(series.key);

@@ -226,7 +226,7 @@ fn a_switch_during_the_load_fails_it() {
     let switch = || drop(run(&["switch", "kill", "on", "--to", &dev.nodes[0].http]));
     let (code, output) = with_fault(&dev, "--seconds 6", 1, switch);
     assert!(
-        code == 1 && output.contains("FAIL: the kill switch"),
+        code == 1 && output.contains("FAIL: the bypass, the shadow switch"),
         "{output}"
     );
 }

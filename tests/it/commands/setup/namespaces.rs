@@ -78,7 +78,8 @@ fn a_node_whose_address_changes_rejoins_or_says_so() {
         host.ip(&format!("address add 192.0.2.10{number}/24 dev eth0"));
         let status = until("status names the address", Duration::from_secs(15), || {
             let status = text(&host.tollgate("status").output().unwrap().stdout);
-            status.contains("is no longer local").then_some(status)
+            let warning = format!("192.0.2.{number} is no longer local");
+            status.contains(&warning).then_some(status)
         });
         assert!(status.contains(cure), "{status}");
     };

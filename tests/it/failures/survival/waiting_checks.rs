@@ -7,13 +7,13 @@ use serde_json::json;
 use super::{owner_of, until_settled};
 use crate::harness::{Dev, DevOptions, Signal, is_node, send_signal, until};
 
-/// The second request of a client waits for a minute.
+/// The second request of a client waits for 45 s, within the longest wait of a minute.
 const EVEN: &str = r#"
 [[limit]]
 name = "per-ip"
 key = ["ip"]
 algorithm = "leaky-bucket"
-limit = 60
+limit = 80
 window = "1h"
 "#;
 /// The timeout for a node to leave.
