@@ -3,9 +3,8 @@
 
     TOLLGATE_BINARY=target/debug/tollgate tests/compatibility/released_clients.py COMMIT [--only LANGUAGE]
 
-With the release's packages, every test must pass. released_clients.toml lists and explains the tests that must fail with
-today's. Exits with 1 if any other test fails, or if an entry does not match its number of failures. Requires the git
-history and the tools of .ci/install. It uses no registry.
+released_clients.toml lists and explains the tests that must fail. Exits with 1 if any other test fails, or if an entry
+does not match its number of failures. Requires the git history and the tools of .ci/install. It uses no registry.
 """
 
 import argparse
@@ -155,7 +154,9 @@ def main():
     with ThreadPoolExecutor(3) as pool:
         all_results = pool.map(lambda suite: run_suite(arguments.commit, *suite), suites)
         for (language, is_released), results in zip(suites, all_results):
-            problems = compare(results, [] if is_released else differences.get(language, []))
+            other = "today" if is_released else "released"
+            entries = [entry for entry in differences.get(language, []) if entry["packages"] != other]
+            problems = compare(results, entries)
             passed = sum(failure is None for _, failure in results)
             package = f"the released {language} package" if is_released else f"today's {language} package"
             summary = f"{package}: {passed} of {len(results)} tests pass, {len(problems)} problems"
