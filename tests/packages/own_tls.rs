@@ -1,4 +1,4 @@
-//! A service that uses rustls with its default provider, aws-lc-rs, beside two embedded nodes.
+//! A service that uses rustls with ring, which is not the default provider, beside two embedded nodes.
 
 use std::time::Duration;
 

@@ -35,12 +35,12 @@
 //! [dependencies]
 //! axum = "0.8"
 //! tokio = { version = "1", features = ["full"] }
-//! tollgate-embedded = { git = "file:///path/to/tollgate", default-features = false, features = ["ring", "tower"] }
+//! tollgate-embedded = { git = "file:///path/to/tollgate", default-features = false, features = ["aws-lc-rs", "tower"] }
 //! tracing-subscriber = "0.3"
 //! ```
 //!
-//! This is the lean build, which has none of the optional [features](#features). **If your service uses rustls with its
-//! default provider, write `aws-lc-rs` in place of `ring`**; the documentation of [`client`] says why.
+//! This is the lean build, which has none of the optional [features](#features). **If your service uses rustls with
+//! ring, write `ring` in place of `aws-lc-rs`**; the documentation of [`client`] says why.
 //!
 //! Each replica joins the cluster, serves requests through `RateLimitLayer::new(node.client(), "default")`, and then
 //! leaves:
@@ -71,7 +71,7 @@
 //!
 //! # Features
 //!
-//! All but `tower` and `aws-lc-rs` are on by default. A setting for a part that is off is a [`StartError`] that names
+//! All but `tower` and `ring` are on by default. A setting for a part that is off is a [`StartError`] that names
 //! the feature. The tables belong in the `node.toml` of [`Builder::config_file`].
 //!
 //! | Feature | Adds | Settings |

@@ -19,7 +19,6 @@ use http::{
 };
 use parking_lot::Mutex;
 use reqwest::Client;
-use ring::{digest, hmac};
 use serde::de::IgnoredAny;
 use thiserror::Error;
 use tokio::{
@@ -28,6 +27,7 @@ use tokio::{
 };
 use tollgate_config::{ClientTls, TlsFailure, WebhookSettings, client_builder, root_cause};
 use tollgate_node::Clock as _;
+use tollgate_tls::{digest, hmac};
 use tracing::warn;
 
 use super::{

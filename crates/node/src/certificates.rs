@@ -13,10 +13,13 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber,
 };
-use ring::rand::{SecureRandom as _, SystemRandom};
 use thiserror::Error;
 use tollgate_cluster::{ClusterName, Role};
 use tollgate_limit::NodeId;
+use tollgate_tls::{
+    digest,
+    rand::{SecureRandom as _, SystemRandom},
+};
 
 pub use self::cluster_secret::{ClusterSecret, SecretError};
 
@@ -316,7 +319,7 @@ fn random_bytes() -> Result<[u8; 32], rcgen::Error> {
     Ok(bytes)
 }
 
-/// An Ed25519 key in PKCS #8 version 1. ring's own generator writes version 2, which includes the
+/// An Ed25519 key in PKCS #8 version 1. The libraries' own generators write version 2, which includes the
 /// public key and which OpenSSL 3.0 rejects.
 fn ed25519_key(seed: &[u8; 32]) -> Result<KeyPair, rcgen::Error> {
     /// The DER that precedes the 32 key bytes (RFC 8410, section 7).
@@ -343,7 +346,7 @@ fn parameters(
 
 /// A serial number from the key's digest. Its first byte is 0x40 to 0x7f, so its DER encoding has a fixed length.
 fn serial_number(key: &KeyPair) -> SerialNumber {
-    let digest = ring::digest::digest(&ring::digest::SHA256, key.public_key_raw());
+    let digest = digest::digest(&digest::SHA256, key.public_key_raw());
     let mut bytes: Vec<u8> = digest.as_ref().iter().copied().take(16).collect();
     if let Some(first) = bytes.first_mut() {
         *first = (*first & 0x3f) | 0x40;

@@ -6,7 +6,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use ring::{digest, hmac};
 use rustls::{
     CertificateError, RootCertStore,
     pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor, UnixTime, pem::PemObject as _},
@@ -16,6 +15,7 @@ use thiserror::Error;
 use tollgate_cluster::{ClusterName, Role};
 use tollgate_limit::NodeId;
 use tollgate_tls::verify_chain;
+use tollgate_tls::{digest, hmac};
 use x509_parser::{certificate::X509Certificate, prelude::FromDer as _, time::ASN1Time};
 
 #[cfg(test)]

@@ -120,15 +120,15 @@
 //!
 //! # The TLS provider
 //!
-//! The crate uses rustls with the provider ring, unless you choose the feature `aws-lc-rs`. It never installs a
-//! provider for the process. Nodes and clients with different providers work together.
+//! The crate uses rustls with its default provider, aws-lc-rs, which has post-quantum key exchange. It never installs
+//! a provider for the process. Nodes and clients with different providers work together.
 //!
-//! **If your service uses rustls too, choose the provider that it uses.** rustls selects its provider from Cargo's
-//! features, so your own call of `rustls::ClientConfig::builder()` panics if both are on. Its default features turn on
-//! aws-lc-rs. If `cargo tree --invert aws-lc-rs` lists `rustls`, write:
+//! **If your service uses rustls with ring, choose the feature `ring`.** rustls selects its provider from Cargo's
+//! features, so your own call of `rustls::ClientConfig::builder()` panics if both are on. If `cargo tree --invert ring`
+//! lists `rustls`, write:
 //!
 //! ```toml
-//! tollgate-ratelimit = { git = "file:///path/to/tollgate", default-features = false, features = ["aws-lc-rs", "tower"] }
+//! tollgate-ratelimit = { git = "file:///path/to/tollgate", default-features = false, features = ["ring", "tower"] }
 //! ```
 //!
 //! A manifest with `default-features = false` must name `ring` or `aws-lc-rs`. If other dependencies turn both on, call

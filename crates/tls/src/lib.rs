@@ -1,4 +1,4 @@
-//! Certificate verification shared by the node and the client.
+//! The cryptography and the certificate verification that the node and the client share.
 //!
 //! A certificate names its holder's cluster and role in a `tollgate://` URI. This crate reads that
 //! role and verifies that a server is a node. It has no sockets and reads no clock.
@@ -14,15 +14,21 @@ use rustls::crypto::CryptoProvider;
 
 // rustls picks a process's default provider from its own features, and panics if both are on. So a service must be able
 // to match Tollgate's provider to its own. Tollgate always passes this one explicitly, and never installs it.
-#[cfg(all(feature = "aws-lc-rs", not(feature = "ring")))]
+#[cfg(feature = "aws-lc-rs")]
 use rustls::crypto::aws_lc_rs as library;
-#[cfg(feature = "ring")]
+#[cfg(all(feature = "ring", not(feature = "aws-lc-rs")))]
 use rustls::crypto::ring as library;
 #[cfg(not(any(feature = "ring", feature = "aws-lc-rs")))]
 compile_error!(
     "remove `default-features = false` from your Tollgate dependency to keep all its parts; for a smaller build, \
      list the features that you need, including `ring` or `aws-lc-rs`, whichever your service uses for rustls"
 );
+
+// The same library serves outside TLS, so that a build links only one. Both give the same results.
+#[cfg(feature = "aws-lc-rs")]
+pub use aws_lc_rs::{digest, hkdf, hmac, rand};
+#[cfg(all(feature = "ring", not(feature = "aws-lc-rs")))]
+pub use ring::{digest, hkdf, hmac, rand};
 
 pub use self::{
     role::{RoleError, adjust_right_uri, has_adjust_right, role_of},
@@ -31,10 +37,10 @@ pub use self::{
 
 /// The cryptography that this build's features select.
 #[cfg_attr(
-    feature = "ring",
+    not(feature = "aws-lc-rs"),
     expect(
         deprecated,
-        reason = "ring has no post-quantum key exchange; `aws-lc-rs` is the feature for that"
+        reason = "a service whose own rustls uses ring can choose it"
     )
 )]
 pub fn provider() -> Arc<CryptoProvider> {

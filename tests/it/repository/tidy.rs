@@ -235,8 +235,14 @@ fn the_program_uses_nothing_of_an_embedded_node() {
 }
 
 #[test]
-fn the_program_has_one_tls_provider() {
-    assert_builds_without("tollgate", &["aws-lc"]);
+fn every_build_has_one_tls_provider() {
+    for package in ["tollgate", "tollgate-embedded", "tollgate-ratelimit"] {
+        assert_builds_without(package, &["ring "]);
+    }
+    for package in ["tollgate-embedded", "tollgate-ratelimit"] {
+        let with_ring = format!("{package} --no-default-features --features ring");
+        assert_builds_without(&with_ring, &["aws-lc"]);
+    }
 }
 
 #[test]

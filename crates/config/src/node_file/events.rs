@@ -8,9 +8,9 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
 use http::HeaderValue;
 use reqwest::Url;
-use ring::hmac;
 use rustls::pki_types::CertificateDer;
 use serde::Deserialize;
+use tollgate_tls::hmac;
 use toml::Spanned;
 
 use super::raw::EventType;

@@ -6,10 +6,10 @@
 
 use std::{fmt, str::FromStr, time::Duration};
 
-use ring::hkdf::{HKDF_SHA256, Salt};
 use thiserror::Error;
 use tollgate_cluster::ClusterName;
 use tollgate_limit::{HashKey, NodeId};
+use tollgate_tls::hkdf::{HKDF_SHA256, Salt};
 
 use super::{Authority, IssueError, Pem, Validity, ed25519_key, random_bytes};
 

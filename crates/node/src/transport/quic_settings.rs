@@ -12,10 +12,13 @@ use quinn::{
     AckFrequencyConfig, ClientConfig, EndpointConfig, IdleTimeout, ServerConfig, TransportConfig,
     VarInt,
     congestion::{Controller, ControllerFactory, CubicConfig},
-    crypto::rustls::{QuicClientConfig, QuicServerConfig},
+    crypto::{
+        CryptoError, HmacKey,
+        rustls::{QuicClientConfig, QuicServerConfig},
+    },
 };
 use quinn_proto::{HashedConnectionIdGenerator, RttEstimator};
-use ring::{hkdf, hmac};
+use tollgate_tls::hmac;
 
 use crate::{
     clock::{ClockTime, TokioClock},
@@ -61,7 +64,7 @@ const INCOMING_BUFFER_TOTAL: u64 = 16 << 20;
 /// recognises its old connection ids and sends valid stateless resets, and peers notice the restart at once
 /// instead of after the idle timeout.
 pub(super) fn endpoint(credentials: &Credentials, seed: u64) -> EndpointConfig {
-    let mut config = EndpointConfig::new(Arc::new(reset_key(credentials)));
+    let mut config = EndpointConfig::new(Arc::new(ResetKey::new(credentials)));
     let id_key = connection_id_key(credentials);
     config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(id_key)));
     // After a restart all peers need a reset at once. A reset is smaller than the packet that causes it.
@@ -71,12 +74,8 @@ pub(super) fn endpoint(credentials: &Credentials, seed: u64) -> EndpointConfig {
 }
 
 /// The accepting side of all protocols.
-pub(super) fn server(
-    tls: QuicServerConfig,
-    token_key: hkdf::Prk,
-    clock: &TokioClock,
-) -> ServerConfig {
-    let mut config = ServerConfig::new(Arc::new(tls), Arc::new(token_key));
+pub(super) fn server(tls: QuicServerConfig, clock: &TokioClock) -> ServerConfig {
+    let mut config = ServerConfig::with_crypto(Arc::new(tls));
     let mut settings = transport();
     // A delayed acknowledgement wakes both sides again, when their caches are cold.
     let mut acknowledgements = AckFrequencyConfig::default();
@@ -142,16 +141,28 @@ fn seed_bytes(seed: u64) -> [u8; 32] {
     bytes
 }
 
-fn reset_key(credentials: &Credentials) -> hmac::Key {
-    hmac::Key::new(
-        hmac::HMAC_SHA256,
-        &credentials.secret(b"tollgate stateless reset"),
-    )
+/// Signs stateless resets. quinn has this for one library only, which another crate of a service may choose.
+struct ResetKey(hmac::Key);
+
+impl ResetKey {
+    fn new(credentials: &Credentials) -> Self {
+        let secret = credentials.secret(b"tollgate stateless reset");
+        Self(hmac::Key::new(hmac::HMAC_SHA256, &secret))
+    }
 }
 
-pub(super) fn token_key(credentials: &Credentials) -> hkdf::Prk {
-    let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, b"tollgate address validation");
-    salt.extract(&credentials.secret(b"tollgate address validation"))
+impl HmacKey for ResetKey {
+    fn sign(&self, data: &[u8], signature: &mut [u8]) {
+        signature.copy_from_slice(hmac::sign(&self.0, data).as_ref());
+    }
+
+    fn signature_len(&self) -> usize {
+        self.0.algorithm().digest_algorithm().output_len()
+    }
+
+    fn verify(&self, data: &[u8], signature: &[u8]) -> Result<(), CryptoError> {
+        hmac::verify(&self.0, data, signature).map_err(|_unspecified| CryptoError)
+    }
 }
 
 fn connection_id_key(credentials: &Credentials) -> u64 {

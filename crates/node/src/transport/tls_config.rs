@@ -1,4 +1,4 @@
-//! TLS configuration for QUIC: version 1.3 only, `ring` only, no early data, no resumption.
+//! TLS configuration for QUIC: version 1.3 only, no early data, no resumption.
 //!
 //! One server configuration serves all protocols, and the credentials can be replaced at run time.
 //!
@@ -13,7 +13,6 @@ use quinn::{
     Endpoint, ServerConfig,
     crypto::rustls::{QuicClientConfig, QuicServerConfig},
 };
-use ring::hkdf;
 use rustls::{
     ClientConfig,
     client::Resumption,
@@ -103,7 +102,8 @@ pub(super) struct TlsConfigs {
     /// The queue of accepted HTTP/3 connections. New server configurations offer HTTP/3 only if it is open.
     pub(super) http3: Arc<Http3Queue>,
     clock: TokioClock,
-    token_key: hkdf::Prk,
+    /// Every later configuration is a copy of this one, and so has its key for address tokens.
+    first_server_config: ServerConfig,
 }
 
 pub(super) struct ClientConfigs {
@@ -123,7 +123,10 @@ impl TlsConfigs {
             clients,
             http3: Arc::default(),
             clock: clock.clone(),
-            token_key: quic_settings::token_key(credentials),
+            first_server_config: quic_settings::server(
+                server(credentials, clients, false, clock)?,
+                clock,
+            ),
         })
     }
 
@@ -132,11 +135,9 @@ impl TlsConfigs {
         credentials: &Credentials,
     ) -> Result<ServerConfig, TlsError> {
         let tls = server(credentials, self.clients, self.http3.is_open(), &self.clock)?;
-        Ok(quic_settings::server(
-            tls,
-            self.token_key.clone(),
-            &self.clock,
-        ))
+        let mut config = self.first_server_config.clone();
+        config.crypto = Arc::new(tls);
+        Ok(config)
     }
 
     pub(super) fn client_configs(&self) -> Arc<ClientConfigs> {
