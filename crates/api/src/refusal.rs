@@ -3,7 +3,7 @@
 //! Invariant: a notice has nothing from the request and nothing about the cluster. A page is one line of ASCII of less
 //! than 4 KiB, so that it also fits in a header.
 
-use std::sync::Arc;
+use std::{fmt::NumBuffer, sync::Arc};
 
 use http::StatusCode;
 use tollgate_limit::{CheckError, Decision, Outcome, Reason, text::rounded_wait};
@@ -189,7 +189,11 @@ fn push_escaped(page: &mut String, text: &str) {
             '>' => page.push_str("&gt;"),
             '&' => page.push_str("&amp;"),
             ' '..='~' => page.push(character),
-            _ => page.extend(["&#", itoa::Buffer::new().format(u32::from(character)), ";"]),
+            _ => page.extend([
+                "&#",
+                u32::from(character).format_into(&mut NumBuffer::new()),
+                ";",
+            ]),
         }
     }
 }

@@ -239,15 +239,6 @@ impl ReplicationDriver {
     }
 }
 
-/// Runs a closure when it is dropped. The tasks of a stream use it to clean up, even if their task is cancelled.
-struct OnDrop<F: FnMut()>(F);
-
-impl<F: FnMut()> Drop for OnDrop<F> {
-    fn drop(&mut self) {
-        self.0();
-    }
-}
-
 fn split_into_frames(series: Vec<Series>) -> Vec<Vec<Series>> {
     let mut frames = Vec::new();
     let mut frame = Vec::new();

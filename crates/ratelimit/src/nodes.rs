@@ -2,7 +2,7 @@
 //!
 //! Each node has its own connection, so a rejected call moves on without affecting the others.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem::DropGuard, sync::Arc, time::Duration};
 
 use tokio::{sync::Notify, time};
 use tollgate_wire::client::{Check, Rejection, Request, Response};
@@ -174,16 +174,8 @@ impl Nodes {
         request: &Request<'_, &Check<'_>>,
         max_wait: Duration,
     ) -> CallResult {
-        struct CancelOnDrop<'a>(&'a Shared, u64);
-
-        impl Drop for CancelOnDrop<'_> {
-            fn drop(&mut self) {
-                self.0.cancel(self.1);
-            }
-        }
-
         let (id, receiver) = link.enqueue(request, true)?;
-        let _cancel = CancelOnDrop(link, id);
+        let _cancel = DropGuard::new(id, |id| link.cancel(id));
         within(max_wait + link.timeout(), self.response(receiver)).await
     }
 

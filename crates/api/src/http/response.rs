@@ -5,6 +5,7 @@ pub(super) mod notice;
 pub(super) mod problem;
 
 use std::{
+    fmt::NumBuffer,
     pin::Pin,
     task::{Context, Poll},
 };
@@ -93,7 +94,7 @@ pub(super) fn number(out: &mut BytesMut, number: u64) {
     // Many numbers of a response are 0, and one byte needs no call of `memcpy`.
     match u8::try_from(number) {
         Ok(digit @ ..10) => out.extend_from_slice(&[b'0' | digit]),
-        _ => out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes()),
+        _ => out.extend_from_slice(number.format_into(&mut NumBuffer::new()).as_bytes()),
     }
 }
 

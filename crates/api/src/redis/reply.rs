@@ -1,6 +1,9 @@
 //! Writes RESP replies, including errors.
 
-use std::{fmt, ops::RangeInclusive};
+use std::{
+    fmt::{self, NumBuffer},
+    ops::RangeInclusive,
+};
 
 use thiserror::Error;
 
@@ -27,25 +30,25 @@ impl Replies {
         self.line(b'-', &error.to_string())
     }
 
-    pub(super) fn integer(&mut self, number: impl itoa::Integer) -> &mut Self {
-        self.line(b':', itoa::Buffer::new().format(number))
+    pub(super) fn integer(&mut self, number: impl Into<i128>) -> &mut Self {
+        self.line(b':', number.into().format_into(&mut NumBuffer::new()))
     }
 
     pub(super) fn bulk(&mut self, bytes: &[u8]) -> &mut Self {
-        self.line(b'$', itoa::Buffer::new().format(bytes.len()));
+        self.line(b'$', bytes.len().format_into(&mut NumBuffer::new()));
         self.0.extend_from_slice(bytes);
         self.0.extend_from_slice(b"\r\n");
         self
     }
 
     pub(super) fn array(&mut self, elements: usize) -> &mut Self {
-        self.line(b'*', itoa::Buffer::new().format(elements))
+        self.line(b'*', elements.format_into(&mut NumBuffer::new()))
     }
 
     pub(super) fn map(&mut self, version: Version, pairs: usize) -> &mut Self {
         match version {
             Version::Resp2 => self.array(2 * pairs),
-            Version::Resp3 => self.line(b'%', itoa::Buffer::new().format(pairs)),
+            Version::Resp3 => self.line(b'%', pairs.format_into(&mut NumBuffer::new())),
         }
     }
 

@@ -12,7 +12,7 @@
 //! Deliveries are handled in sequence. So a slot's last changes are in the store before `Final` lets this node decide
 //! it.
 
-use std::{pin::pin, sync::Arc};
+use std::{mem::DropGuard, pin::pin, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use quinn::{Connection, RecvStream, SendStream};
@@ -32,7 +32,7 @@ use tollgate_wire::{
 };
 use tracing::{debug, warn};
 
-use super::{OnDrop, UNNUMBERED, prepare_series};
+use super::{UNNUMBERED, prepare_series};
 use crate::{
     clock::Clock as _,
     link::{Replicate, open_stream},
@@ -106,7 +106,7 @@ async fn run_stream(
         }
         machine.handle_source_connected(now, source, boot);
     });
-    let _disconnect = OnDrop(|| {
+    let _disconnect = DropGuard::new((), |()| {
         if local.replicator.remove_source(source, &orders) {
             local.unreported.reports().handle_disconnected(source);
             local.handoff_event(|machine, now| machine.handle_source_disconnected(now, source));

@@ -14,9 +14,12 @@
 //! With persistence, the source also sends a [`Status`] (its progress in restoring from disk), first and at each
 //! change. The stream's flow control paces each follower's task. Unsent changes wait in the follower's bounded queue.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    mem::DropGuard,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use quinn::SendStream;
@@ -34,7 +37,7 @@ use tollgate_wire::{
     version::Protocol,
 };
 
-use super::{OnDrop, UNNUMBERED, prepare_series};
+use super::{UNNUMBERED, prepare_series};
 use crate::{
     clock::Clock as _,
     owner::{FollowerStream, LocalNode},
@@ -58,7 +61,7 @@ pub(crate) async fn serve_follower(
             .add_follower(&local.store, peer, boot, &stream);
         handoff.handle_follower_connected(now, peer, boot);
     });
-    let _disconnect = OnDrop(|| {
+    let _disconnect = DropGuard::new((), |()| {
         local.handoff_event(|handoff, now| {
             // An older stream of this peer may still be open. It then counts as a new stream, on which the state
             // machine repeats unacknowledged handoffs.
