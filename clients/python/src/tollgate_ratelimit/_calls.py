@@ -148,37 +148,10 @@ class Calls:
         max_wait: float | None = None,
         withdrawal: Withdrawal | None = None,
     ) -> Operation[Decision]:
-        """With `can_wait` but no `max_wait`, it may raise `MustWait`."""
-        decision = yield from self._send_request(description, known, can_wait, max_wait, withdrawal)
-        return (yield from self._after_delay(decision)) if decision.delay else decision
+        """Sends the fields that the node reads, and more if it asks for them.
 
-    def _after_delay(self, decision: Decision) -> Operation[Decision]:
-        if decision.allowed and decision.delay:
-            keeper = self.keeper
-            # The delay may be longer than a lease.
-            if decision._renewal_seconds():
-                keeper.add(decision)
-            try:
-                yield from pause(decision.delay)
-            finally:
-                keeper.remove(decision)
-            decision._clear_delay()
-        return decision
-
-    def report_response(self, description: dict[str, Any], known: KnownFields, status: int) -> Operation[None]:
-        decision = yield from self._send_request({**description, "status": status}, known)
-        if decision.id is None:
-            self.transport.tally.warn("Tollgate did not count a response")
-
-    def _send_request(
-        self,
-        description: dict[str, Any],
-        known: KnownFields,
-        can_wait: bool = False,
-        max_wait: float | None = None,
-        withdrawal: Withdrawal | None = None,
-    ) -> Operation[Decision]:
-        """Sends the fields that the node reads, and more if it asks for them."""
+        With `can_wait` but no `max_wait`, it may raise `MustWait`.
+        """
         fields, repeats, is_check = known.latest, 0, "status" not in description
         while True:
             body, headers = _encode_request(fields.select(description))
@@ -199,7 +172,25 @@ class Calls:
                 continue
             if (text := decision._wanted_fields()) is not None:
                 known.latest = Fields(text)
-            return decision
+            return (yield from self._after_delay(decision)) if is_check and decision.delay else decision
+
+    def _after_delay(self, decision: Decision) -> Operation[Decision]:
+        if decision.allowed and decision.delay:
+            keeper = self.keeper
+            # The delay may be longer than a lease.
+            if decision._renewal_seconds():
+                keeper.add(decision)
+            try:
+                yield from pause(decision.delay)
+            finally:
+                keeper.remove(decision)
+            decision._clear_delay()
+        return decision
+
+    def report_response(self, description: dict[str, Any], known: KnownFields, status: int) -> Operation[None]:
+        decision = yield from self.decide_request({**description, "status": status}, known)
+        if decision.id is None:
+            self.transport.tally.warn("Tollgate did not count a response")
 
     def settle(self, decision: Decision, attributes: Attributes | None, cost: int | None) -> Operation[bool]:
         if attributes is None and cost is None:
