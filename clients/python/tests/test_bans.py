@@ -18,12 +18,12 @@ EXAMPLE = PACKAGE.parents[1] / "examples/public-site"
 GUIDE = re.findall(r"```python\n(.*?)```", (PACKAGE.parents[1] / "docs/guide/bans.md").read_text(), re.DOTALL)[0]
 POLICIES = (EXAMPLE / "policies.toml").read_text().replace("limit = 20", "limit = 5")
 STRICT = """limit = [
-{ policy = "api", name = "pages", limit = 1000, window = "1h" },
-{ policy = "api", name = "login", match.method = "POST", count = "failures", limit = 5, window = "1h", ban.for = "1h" },
+{ name = "pages", limit = 1000, window = "1h" },
+{ name = "login", match.method = "POST", count = "failures", limit = 5, window = "1h", ban.for = "1h" },
 ]"""
 SETTINGS = """
 from tollgate_ratelimit import Client
-TOLLGATE |= {"client": Client(%r, timeout=60), **%r}
+TOLLGATE = {"client": Client(%r, timeout=60), **%r}
 ALLOWED_HOSTS = ["*"]
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 """
@@ -75,7 +75,7 @@ def test_the_example_refuses_its_abusers_and_none_of_its_visitors(tmp_path, cast
         return []
 
     with dev_cluster(shutil.copy(EXAMPLE / "policies.toml", tmp_path)) as cluster:
-        browser = Browser(TollgateMiddleware(site, Client(cluster.urls, timeout=PATIENCE), policy="api"))
+        browser = Browser(TollgateMiddleware(site, Client(cluster.urls, timeout=PATIENCE)))
         for row in csv.DictReader((EXAMPLE / cast).read_text().splitlines()):
             headers = {"Wanted-Status": row["status"], "Authorization": row["header.authorization"]}
             response = browser.open(

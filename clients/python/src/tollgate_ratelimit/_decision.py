@@ -6,6 +6,8 @@ import json
 import re
 from typing import Any, TypedDict
 
+from ._upload import Upload
+
 _RATE_LIMIT_HEADER = re.compile(r"\n((?:x-)?ratelimit[a-z-]*|retry-after|tollgate-degraded): *([^\r]*)", re.IGNORECASE)
 _REPORT_HEADER = re.compile(rb"\ntollgate-report: *([ -~]*)", re.IGNORECASE)
 _FIELDS_HEADER = re.compile(rb"\ntollgate-fields: *([ -~]*)", re.IGNORECASE)
@@ -43,6 +45,7 @@ class Decision:
         "_parsed",
         "_refunds",
         "_request",
+        "_upload",
         "allowed",
         "status",
         "unavailable",
@@ -56,6 +59,9 @@ class Decision:
 
     _request: dict[str, Any]
     """The description of the request. Set only while its response may need a report."""
+
+    _upload: Upload | None
+    """The waits for the request's body, if it has one. Set with `_refunds`."""
 
     def __init__(self, allowed: bool, status: int, head: bytes, body: bytes, unavailable: bool = False) -> None:
         self.allowed = allowed

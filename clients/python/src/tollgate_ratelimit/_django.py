@@ -21,6 +21,7 @@ from ._decision import Decision
 from ._describe import describe_django
 from ._driver import running_loop
 from ._middleware import ClientOrUrls, Decisions, RequestChecker, is_refundable, redirect_of, refusal
+from ._upload import Upload, meter_input
 
 _REFUNDABLE = "tollgate.refundable"
 _ERROR_STATUSES = {BadRequest: 400, SuspiciousOperation: 400, PermissionDenied: 403, Http404: 404}
@@ -38,7 +39,7 @@ class DjangoChecker(RequestChecker):
 
     def check_request(self, request: HttpRequest) -> Decision | None:
         decisions = decisions_of(request)
-        decision = self.check(describe_django(request), request, decisions)
+        decision = self.check(describe_django(request), request, decisions, _meter)
         request.tollgate = decisions.latest
         if _is_of_rest_framework(request) and self.needs_status(decision):
             self._report_when_finalized(request, decision)
@@ -54,6 +55,7 @@ class DjangoChecker(RequestChecker):
                 if is_refundable(decision) and _lacks_slash(request):
                     self.refund(decision, 301, redirect=f"301{escape_uri_path(request.path_info)}/")
             else:
+                self.note_error(decision, result)
                 status = getattr(result, "status_code", None) or _status_of_error(result)
                 headers = result.items() if isinstance(result, HttpResponse) else ()
                 self.report(decision, status, redirect_of(status, headers, request.META.get("SCRIPT_NAME", "")))
@@ -116,6 +118,7 @@ class DjangoChecker(RequestChecker):
             return response
 
         def refund_and_reraise(error: Exception) -> None:
+            self.note_error(decision, error)
             self.refund(decision, _status_of_error(error))
             reraise(error)
 
@@ -165,6 +168,13 @@ def _hold_for_stream(decisions: Decisions, response: Any) -> bool:
 def default_refusal(decision: Decision) -> HttpResponse:
     headers, body = refusal(decision)
     return HttpResponse(body, status=decision.status, headers=headers)
+
+
+def _meter(request: HttpRequest) -> Upload | None:
+    """Django has already wrapped `wsgi.input`. Under ASGI, it reads the whole body before any middleware runs."""
+    if hasattr(request, "scope"):
+        return None
+    return meter_input(request.META, vars(getattr(request, "_request", request)), "_stream")
 
 
 def _refund_unhandled_error(request: HttpRequest | None = None, **_: object) -> None:

@@ -25,6 +25,7 @@ from ._proxies import TrustedProxies
 from ._receiver import Receiver
 from ._request_permit import RequestPermit
 from ._tally import logger
+from ._upload import Upload
 from ._withdrawal import Withdrawal, Withdrawn
 
 ClientOrUrls = Client | AsyncClient | str | Sequence[str] | None
@@ -38,6 +39,8 @@ _DESCRIPTORS_PER_WAITER = 4
 """Each has two connections, and they leave half of the process's descriptors to other requests."""
 TIMEOUT_STATUSES = (500, 503, 504)
 """What a server or an outer timeout may send after it has interrupted a handler."""
+_TIMEOUT_SIGNS = frozenset((408, 503, 504))
+"""The statuses that mean a timeout."""
 _HOLD_TIMEOUTS = 2
 """How long a response waits for its report and refund."""
 _DURATION = r"([0-9]+(ms|[smhdw]))+"
@@ -90,14 +93,28 @@ class RequestChecker:
         self._calls = (client if isinstance(client, Client | AsyncClient) else Client(client))._calls
         self._driver = Driver(self._calls)
         self._warned: set[str] = set()
+        self._has_refunds: bool | None = None
+        """Whether any decision of `check` has been refundable; None before the first."""
 
-    def check(self, description: dict[str, Any], request: object, decisions: Decisions) -> Decision | None:
-        """Returns None if the request is skipped, or this checker has admitted it. End `decisions` afterwards."""
+    def check(
+        self, description: dict[str, Any], request: Any, decisions: Decisions, meter: Callable[[Any], Upload | None]
+    ) -> Decision | None:
+        """Returns None if the request is skipped, or this checker has admitted it. End `decisions` afterwards.
+
+        `meter` starts to measure the waits for the request's body, unless it has already.
+        """
+        if self._has_refunds is not False and self.functions:
+            # Those functions may read the body.
+            meter(request)
         if self in decisions.admitted_by or self.call("skip", request):
             return None
         attributes, cost = self.call("attributes", request), self.call("cost", request)
         decision = run(self._decide(description, decisions, attributes, cost))
         self._record(decision, description, decisions)
+        if hasattr(decision, "_refunds"):
+            decision._upload, self._has_refunds = meter(request), True
+        elif self._has_refunds is None:
+            self._has_refunds = False
         self.call("on_decision", request, decision)
         return decision
 
@@ -162,12 +179,19 @@ class RequestChecker:
     def refund_error(self, decision: Decision | None, error: BaseException) -> None:
         """Handles whatever has ended a request before the first bytes of its body."""
         if isinstance(error, Exception):
+            self.note_error(decision, error)
             self.refund(decision, 500)
         elif isinstance(error, asyncio.CancelledError | GeneratorExit):
             self.forfeit_refund(decision)
         else:
             # Such as the `SystemExit` of gunicorn's timeout, or `gevent.Timeout`.
             self.refund(decision, *TIMEOUT_STATUSES)
+
+    def note_error(self, decision: Decision | None, error: object) -> None:
+        """Call it before refunding an exception, which counts as 500 but may be a timeout."""
+        # The two classes differ in Python 3.10.
+        if isinstance(error, TimeoutError | asyncio.TimeoutError) and decision is not None and is_refundable(decision):
+            self._forfeit_if_slow(decision, is_timeout=True)
 
     def forfeit_refund(self, decision: Decision | None) -> None:
         """An end user must not get a refund by disconnecting, which makes many handlers fail."""
@@ -234,10 +258,19 @@ class RequestChecker:
             if any(map(str.isdigit, wanted)):
                 decision._request = description
             if refunds := [entry for entry in wanted if entry.startswith("refund ")]:
-                decision._refunds = refunds
+                decision._refunds, decision._upload = refunds, None
 
     def _permit(self, decision: Decision) -> RequestPermit:
         return RequestPermit(self._calls, decision, self._driver, self._hold_seconds, self.warn_once)
+
+    def _forfeit_if_slow(self, decision: Decision, is_timeout: bool) -> bool:
+        """An end user must not get a refund by causing a timeout. Returns whether the request has lost its refund."""
+        upload = decision._upload
+        if upload is None or not (upload.has_timed_out or (is_timeout and upload.is_slow())):
+            return False
+        decision._refunds.clear()
+        self._calls.transport.tally.warn("Tollgate: a request timed out after a slow upload, and gets no refund")
+        return True
 
     def _awaits_outcome(self, decision: Decision) -> bool:
         return bool(self.failure_statuses and decision) and "outcome" in (decision._wanted_reports() or ["outcome"])
@@ -258,6 +291,8 @@ class RequestChecker:
             status = None
         if limits := decision._refunded_limits(refunded, redirect):
             decision._refunds.clear()
+            if self._forfeit_if_slow(decision, is_timeout=not _TIMEOUT_SIGNS.isdisjoint(refunded)):
+                limits = []
         return self._correct(decision, status, has_outcome, limits) if limits or status is not None else None
 
     def _correct(self, decision: Decision, status: int | None, has_outcome: bool, limits: list[str]) -> Operation[None]:

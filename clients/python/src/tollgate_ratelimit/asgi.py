@@ -22,6 +22,7 @@ from ._middleware import (
 )
 from ._receiver import Message, Receive, Receiver
 from ._tally import logger
+from ._upload import Upload, upload_of
 from ._withdrawal import Withdrawn
 
 if TYPE_CHECKING:
@@ -114,7 +115,10 @@ class TollgateMiddleware:
             await send(message)
 
         if self._checker.needs_status(decision):
-            return await _run_and_report(app, scope, receive, send_with_headers, [(self._checker, decision)])
+            upload = None
+            if decision is not None and is_refundable(decision):
+                upload = decision._upload = upload_of(scope)
+            return await _run_and_report(app, scope, receive, send_with_headers, [(self._checker, decision)], upload)
         await app(scope, receive, send_with_headers)
 
 
@@ -124,8 +128,9 @@ async def _run_and_report(
     receive: Receive,
     send: Send,
     unreported: list[tuple[RequestChecker, Decision | None]],
+    upload: Upload | None,
 ) -> None:
-    """Runs an application. The start of its response empties `unreported`."""
+    """Runs an application. The start of its response empties `unreported`. `upload` gets its waits for the body."""
     before_body: list[tuple[RequestChecker, Decision | None]] = []
     # Starlette's `@app.middleware` ends a failed stream normally, and only then raises its error.
     empty_streams: list[tuple[RequestChecker, Decision | None]] = []
@@ -136,7 +141,15 @@ async def _run_and_report(
             checker.forfeit_refund(decision)
 
     async def receive_and_watch() -> Message:
-        message = await receive()
+        nonlocal upload
+        if upload is None:
+            message = await receive()
+        else:
+            with upload:
+                message = await receive()
+            if not message.get("more_body"):
+                # Any further call waits for a disconnection.
+                upload = None
         if message["type"].endswith(".disconnect"):
             forfeit_refunds()
         return message
@@ -167,9 +180,10 @@ async def _run_and_report(
 
     try:
         await app(scope, receive_and_watch, report_and_send)
-    except Exception:
+    except Exception as error:
         # The server or an outer middleware responds with 500, or aborts an empty stream.
         for checker, decision in unreported + before_body + empty_streams:
+            checker.note_error(decision, error)
             await checker.refund_async(decision, 500)
         raise
     except asyncio.CancelledError:

@@ -17,14 +17,16 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from ._decision import Decision
 from ._describe import describe_scope
-from ._middleware import ClientOrUrls, Decisions, RequestChecker, refusal, response_headers
+from ._middleware import ClientOrUrls, Decisions, RequestChecker, is_refundable, refusal, response_headers
 from ._receiver import Receiver
+from ._upload import upload_of
 from ._withdrawal import Withdrawn
 from .asgi import CLIENT_CLOSED_REQUEST, _run_and_report
 
 __all__ = ["RateLimit", "Refusal", "ReportMiddleware", "refusal_response"]
 
 _UNREPORTED = "tollgate.unreported"
+_UPLOAD = "tollgate.upload"
 
 
 async def _add_headers_to_errors(connection: HTTPConnection) -> AsyncIterator[None]:
@@ -75,6 +77,8 @@ class RateLimit:
         decision = await self._check(request, decisions, _values)
         if _UNREPORTED in scope:
             scope[_UNREPORTED].append((self._checker, decision))
+            if decision is not None and is_refundable(decision):
+                decision._upload = scope[_UPLOAD]
         elif self._checker.needs_status(decision):
             self._checker.warn_once(
                 "a dependency cannot see the response, so failure_statuses, statuses and refund_statuses have no "
@@ -110,7 +114,9 @@ class ReportMiddleware:
         self.app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await _run_and_report(self.app, scope, receive, send, scope.setdefault(_UNREPORTED, []))
+        # FastAPI reads the body before it runs dependencies, so this cannot wait for a decision.
+        upload = scope[_UPLOAD] = upload_of(scope)
+        await _run_and_report(self.app, scope, receive, send, scope.setdefault(_UNREPORTED, []), upload)
 
 
 class Refusal(HTTPException):

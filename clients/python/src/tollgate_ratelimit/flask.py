@@ -24,6 +24,7 @@ from ._body import EndingBody, WatchedBody, is_stream
 from ._describe import describe_environ
 from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, is_refundable, redirect_of, refusal
 from ._tally import logger
+from ._upload import Upload, meter_environ, meter_input
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -66,7 +67,7 @@ class RateLimit:
     def check(self) -> Any:
         """Checks the current request, and returns the response if it is refused. It suits `before_request`."""
         decisions = request.environ[_UNENDED] = Decisions.of(request.environ)
-        decision = self._checker.check(describe_environ(request.environ), request, decisions)
+        decision = self._checker.check(describe_environ(request.environ), request, decisions, _meter)
         request.environ["tollgate"] = decisions.latest
         if is_refundable(decision):
             request.environ.setdefault(_REFUNDABLE, []).append((self._checker, decision))
@@ -85,6 +86,13 @@ class RateLimit:
             return response
         headers, body = refusal(decision)
         return body, decision.status, headers
+
+
+def _meter(request: Any) -> Upload | None:
+    """Werkzeug keeps its stream once anything has asked for it, such as `request.form` with a JSON body."""
+    if "stream" in vars(request):
+        return meter_input(request.environ, vars(request), "stream")
+    return meter_environ(request.environ)
 
 
 @request_finished.connect

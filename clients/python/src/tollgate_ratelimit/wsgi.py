@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from ._body import EndingBody, WatchedBody, is_stream
 from ._describe import describe_environ
 from ._middleware import ClientOrUrls, Decisions, Options, RequestChecker, is_refundable, redirect_of, refusal
+from ._upload import meter_environ
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -55,7 +56,7 @@ class TollgateMiddleware:
     def _respond(
         self, environ: dict[str, Any], start_response: Callable[..., Any], decisions: Decisions
     ) -> Iterable[bytes]:
-        decision = self._checker.check(describe_environ(environ), environ, decisions)
+        decision = self._checker.check(describe_environ(environ), environ, decisions, meter_environ)
         environ["tollgate"] = decisions.latest
         app = self.app
         if decision is not None and not decision.allowed:
