@@ -59,7 +59,8 @@ class Client {
     const invalid = new Tally((calls, cause) => logger.warn(`refused ${calls} as invalid: ${cause}`));
     const forfeited = new Tally((calls) =>
       logger.warn(`no refund for ${calls} abandoned before the response; time handlers out before a proxy gives up`));
-    Object.defineProperty(this, internals, { value: { urls: list.join(), timeoutMs, logger, invalid, forfeited } });
+    const stalled = new Tally((calls) => logger.warn(`no refund for ${calls} that timed out after a slow upload`));
+    Object.defineProperty(this, internals, { value: { urls: list.join(), timeoutMs, logger, invalid, forfeited, stalled } });
     // The client of a test's node ignores the application's variables.
     const env = options[TEST_STATE] ? {} : process.env;
     if ([env.TOLLGATE_URL, list.join()].some((url) => /^\s*off\s*$/i.test(url))) {
@@ -160,6 +161,7 @@ class Client {
     transport.close();
     this[internals].invalid.flush();
     this[internals].forfeited.flush();
+    this[internals].stalled.flush();
     if (adjuster.hasUnfinished) adjuster.close().then(() => transport.close());
   }
 

@@ -10,6 +10,7 @@ const { holdUntilEnd } = require('./permit');
 const { checkProxies } = require('./proxies');
 const { wantedReports, warningOf } = require('./response');
 const { sleepInBackground } = require('./timers');
+const { meterUpload } = require('./upload');
 const { MAX_TIMER_MS, checkOptions, limitFields, limitIdentity, presentAttributes } = require('./validate');
 
 const FUNCTION_OPTIONS = ['attributes', 'skip', 'onRefusal', 'onDecision'];
@@ -18,6 +19,8 @@ const MAX_WARNINGS = 64;
 const HOLD_TIMEOUTS = 2;
 // What a server's own timeout stands for.
 const TIMEOUT_STATUSES = [500, 503, 504];
+// The statuses that mean a timeout.
+const TIMEOUT_SIGNS = [408, 503, 504];
 // Node.js keeps this many header lines unless the server sets `maxHeadersCount`.
 const DEFAULT_MAX_HEADERS = 1000;
 
@@ -89,6 +92,8 @@ class Limiter {
   #failureStatuses;
   #warned = new Set();
   #known = { fields: new Fields('') };
+  /** Whether any decision has been refundable; undefined before the first. */
+  #hasRefunds;
 
   constructor(options = {}) {
     checkOptions(options, ['client', 'policy', 'limit', 'cost', 'trustedProxies', 'failureStatuses', ...FUNCTION_OPTIONS]);
@@ -122,6 +127,8 @@ class Limiter {
     const hasAdmitted = earlier.admissions.some((one) => one.limiter === this && one.request === request);
     if (hasAdmitted && !response.writableEnded) return true;
     const peer = peerAddress(request.socket);
+    // The options' functions may read the body.
+    const isSlow = this.#hasRefunds === false ? undefined : meterUpload(request);
     if (skip && (await skip(request))) return true;
     if (!peer) {
       response.destroy();
@@ -135,6 +142,7 @@ class Limiter {
     if (!result) return false;
     if (!result.decision) return refuse(response, result);
     const { decision, response: fromNode } = result;
+    this.#hasRefunds ||= result.refunds?.length > 0;
     if (fromNode?.json.permit_id && !this.#hold(request, response, decision, fromNode.json)) return false;
     if (result.hasWaited && hasClosed(request, response)) return false;
     // If earlier limiters have applied every limit, the handler still needs their figures and their ID.
@@ -143,7 +151,7 @@ class Limiter {
     if (onDecision) await onDecision(request, decision);
     // Other middleware, such as a timeout, may have responded in the meantime.
     if (response.headersSent) {
-      if (decision.allowed) this.#refund(decision, result.refunds ?? [], response.statusCode);
+      if (decision.allowed) this.#refund(decision, result.refunds ?? [], null, response.statusCode);
       return false;
     }
     setHeadersIfStrictest(response, earlier, decision);
@@ -151,7 +159,9 @@ class Limiter {
       earlier.admissions.push({ limiter: this, request, decision });
       // An ID has one use, so the outcome of a login goes first.
       if (result.report) onStatus(response, result.report);
-      if (result.refunds?.length) this.#refundByStatus(request, response, decision, result.refunds);
+      if (result.refunds?.length) {
+        this.#refundByStatus(request, response, decision, result.refunds, isSlow ?? meterUpload(request));
+      }
       if (decision.delayMs === 0) return true;
       await waitOutDelay(decision);
       const mayRun = !response.headersSent && !hasClosed(request, response);
@@ -244,18 +254,19 @@ class Limiter {
    * @param {any} response
    * @param {import('..').Decision} decision
    * @param {string[]} entries
+   * @param {(() => boolean) | null} isSlow
    */
-  #refundByStatus({ socket }, response, decision, entries) {
+  #refundByStatus({ socket }, response, decision, entries, isSlow) {
     const refund = (/** @type {number} */ status, /** @type {number | string} */ redirect = status) => {
       // An end user must not get a refund by disconnecting, which makes many handlers fail.
       const hasLeft = (socket.destroyed || response.stream?.destroyed) && !response.errored;
       if (hasLeft && entries.splice(0).length > 0) this.#client[internals].forfeited.add();
-      return this.#refund(decision, entries, status, redirect);
+      return this.#refund(decision, entries, isSlow, status, redirect);
     };
     response[checks].refunders.push(refund);
     onStatus(response, refund);
     // The server's own listener comes first, and closes the connection unless the application handles the event.
-    const onTimeout = () => socket.destroyed && this.#refund(decision, entries, ...TIMEOUT_STATUSES);
+    const onTimeout = () => socket.destroyed && this.#refund(decision, entries, isSlow, ...TIMEOUT_STATUSES);
     socket.on?.('timeout', onTimeout);
     response.on('close', () => {
       socket.off?.('timeout', onTimeout);
@@ -268,9 +279,10 @@ class Limiter {
    * Empties `entries`, because an ID has one use.
    * @param {import('..').Decision} decision
    * @param {string[]} entries
+   * @param {(() => boolean) | null} isSlow Whether the end user's upload explains a timeout.
    * @param {(number | string)[]} statuses These may include a redirect.
    */
-  async #refund(decision, entries, ...statuses) {
+  async #refund(decision, entries, isSlow, ...statuses) {
     const isListed = (/** @type {string} */ text) =>
       statuses.some((status) => text === `${status}` || text === `${Math.floor(Number(status) / 100)}xx`);
     const limits = entries.splice(0).flatMap((entry) => {
@@ -278,6 +290,10 @@ class Limiter {
       return listed.some(isListed) ? [name] : [];
     });
     if (limits.length === 0) return;
+    if (TIMEOUT_SIGNS.some((status) => statuses.includes(status)) && isSlow?.()) {
+      this.#client[internals].stalled.add();
+      return;
+    }
     await this.#client[refundLimits](decision, limits).catch((error) => {
       this.#warnOnce(`a refund for refund_statuses was rejected: ${error.message}`, `refund ${error.status}`);
     });
