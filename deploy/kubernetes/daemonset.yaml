@@ -51,33 +51,6 @@ spec:
         - port: 53
           protocol: TCP
 ---
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: tollgate-node
-  namespace: tollgate
-  labels:
-    app.kubernetes.io/name: tollgate
-    app.kubernetes.io/instance: tollgate
-    app.kubernetes.io/version: "0.12.0"
-data:
-  node.toml: |
-    # node_id and quic.advertise come from the pod: TOLLGATE_NODE_ID and TOLLGATE_QUIC_ADVERTISE.
-    data_dir = "/var/lib/tollgate"
-    policies = "/etc/tollgate/policies/policies.toml"
-    secret_file = "/etc/tollgate/cluster/secret"
-    seeds = ["dns:tollgate.tollgate.svc:7601"]
-    max_memory_mb = 256
-
-    http.listen = "0.0.0.0:7600"
-    http.require_token = true
-    http.token_file = "/etc/tollgate/cluster/token"
-    http.service_token_file = "/etc/tollgate/cluster/service-token"
-
-    quic.listen = "0.0.0.0:7601"
-
-    log.format = "json"
----
 # Nodes reload this file without a restart.
 apiVersion: v1
 kind: ConfigMap
@@ -88,6 +61,9 @@ metadata:
     app.kubernetes.io/name: tollgate
     app.kubernetes.io/instance: tollgate
     app.kubernetes.io/version: "0.12.0"
+  annotations:
+    tollgate/certificates: secret
+    tollgate/require-token: "true"
 data:
   policies.toml: |
     [[limit]]
@@ -150,12 +126,13 @@ spec:
   selector:
     matchLabels:
       tollgate/cluster: prod
-  # Start each new node before the old one stops, so that even a single host keeps its counts.
   updateStrategy:
+    # Each node hands off its counts and stops before its successor starts, so a full host can roll too.
+    # On a single host, swap the two numbers, or a rollout resets the counters.
     type: RollingUpdate
     rollingUpdate:
-      maxUnavailable: 0
-      maxSurge: 1
+      maxUnavailable: 1
+      maxSurge: 0
   minReadySeconds: 10
   template:
     metadata:
@@ -166,7 +143,22 @@ spec:
         tollgate/cluster: prod
       annotations:
         kubectl.kubernetes.io/default-container: tollgate
-        checksum/node: "fdf406d75e3eeb43"
+        tollgate/node.toml: |
+          # node_id and quic.advertise come from the pod: TOLLGATE_NODE_ID and TOLLGATE_QUIC_ADVERTISE.
+          data_dir = "/var/lib/tollgate"
+          policies = "/etc/tollgate/policies/policies.toml"
+          secret_file = "/etc/tollgate/cluster/secret"
+          seeds = ["dns:tollgate.tollgate.svc:7601"]
+          max_memory_mb = 256
+
+          http.listen = "0.0.0.0:7600"
+          http.require_token = true
+          http.token_file = "/etc/tollgate/cluster/token"
+          http.service_token_file = "/etc/tollgate/cluster/service-token"
+
+          quic.listen = "0.0.0.0:7601"
+
+          log.format = "json"
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -254,7 +246,7 @@ spec:
               cpu: 250m
               memory: 512Mi
           volumeMounts:
-            - name: tollgate-node
+            - name: tollgate-files
               mountPath: /etc/tollgate/node
               readOnly: true
             # Kubernetes does not update subPath mounts, so mount the whole directory.
@@ -272,9 +264,12 @@ spec:
               sleep:
                 seconds: 5
       volumes:
-        - name: tollgate-node
-          configMap:
-            name: tollgate-node
+        - name: tollgate-files
+          downwardAPI:
+            items:
+              - path: node.toml
+                fieldRef:
+                  fieldPath: metadata.annotations['tollgate/node.toml']
         - name: tollgate-policies
           configMap:
             name: tollgate-policies

@@ -61,39 +61,6 @@ spec:
     matchLabels:
       tollgate/cluster: prod
 ---
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: tollgate-node
-  namespace: tollgate
-  labels:
-    app.kubernetes.io/name: tollgate
-    app.kubernetes.io/instance: tollgate
-    app.kubernetes.io/version: "0.12.0"
-data:
-  node.toml: |
-    # node_id and quic.advertise come from the pod: TOLLGATE_NODE_ID and TOLLGATE_QUIC_ADVERTISE.
-    data_dir = "/var/lib/tollgate"
-    policies = "/etc/tollgate/policies/policies.toml"
-    secret_file = "/etc/tollgate/cluster/secret"
-    seeds = ["dns:tollgate.tollgate.svc:7601"]
-    max_memory_mb = 256
-
-    persistence.interval = "1s"
-    persistence.min_window = "1m"
-    persistence.max_disk_mb = 256
-
-    http.listen = "0.0.0.0:7600"
-    http.require_token = true
-    # The service in the same pod may check without a token.
-    http.open_on_loopback = true
-    http.token_file = "/etc/tollgate/cluster/token"
-    http.service_token_file = "/etc/tollgate/cluster/service-token"
-
-    quic.listen = "0.0.0.0:7601"
-
-    log.format = "json"
----
 # Nodes reload this file without a restart.
 apiVersion: v1
 kind: ConfigMap
@@ -104,6 +71,9 @@ metadata:
     app.kubernetes.io/name: tollgate
     app.kubernetes.io/instance: tollgate
     app.kubernetes.io/version: "0.12.0"
+  annotations:
+    tollgate/certificates: secret
+    tollgate/require-token: "true"
 data:
   policies.toml: |
     [[limit]]
@@ -153,7 +123,28 @@ spec:
         tollgate/cluster: prod
       annotations:
         kubectl.kubernetes.io/default-container: service
-        checksum/node: "378f771674fb043e"
+        tollgate/node.toml: |
+          # node_id and quic.advertise come from the pod: TOLLGATE_NODE_ID and TOLLGATE_QUIC_ADVERTISE.
+          data_dir = "/var/lib/tollgate"
+          policies = "/etc/tollgate/policies/policies.toml"
+          secret_file = "/etc/tollgate/cluster/secret"
+          seeds = ["dns:tollgate.tollgate.svc:7601"]
+          max_memory_mb = 256
+
+          persistence.interval = "1s"
+          persistence.min_window = "1m"
+          persistence.max_disk_mb = 256
+
+          http.listen = "0.0.0.0:7600"
+          http.require_token = true
+          # The service in the same pod may check without a token.
+          http.open_on_loopback = true
+          http.token_file = "/etc/tollgate/cluster/token"
+          http.service_token_file = "/etc/tollgate/cluster/service-token"
+
+          quic.listen = "0.0.0.0:7601"
+
+          log.format = "json"
     spec:
       automountServiceAccountToken: false
       # Covers 30 s for the service, which stops first, and up to 10 s of handoff.
@@ -236,7 +227,7 @@ spec:
               cpu: 250m
               memory: 512Mi
           volumeMounts:
-            - name: tollgate-node
+            - name: tollgate-files
               mountPath: /etc/tollgate/node
               readOnly: true
             # Kubernetes does not update subPath mounts, so mount the whole directory.
@@ -287,9 +278,12 @@ spec:
       volumes:
         - name: tmp
           emptyDir: {}
-        - name: tollgate-node
-          configMap:
-            name: tollgate-node
+        - name: tollgate-files
+          downwardAPI:
+            items:
+              - path: node.toml
+                fieldRef:
+                  fieldPath: metadata.annotations['tollgate/node.toml']
         - name: tollgate-policies
           configMap:
             name: tollgate-policies

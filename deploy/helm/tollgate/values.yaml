@@ -9,10 +9,13 @@ name: tollgate
 # to `tollgate certs init --cluster`.
 cluster: prod
 
-# Makes `helm install` and `helm upgrade` fail, before they change anything, if a policy is invalid
-# or a value would be ignored. A hook runs `tollgate policies check` in a Job, and Helm must be
-# allowed to list the namespace's Services. Without it, an ignored value only causes a warning.
+# Makes `helm install` and `helm upgrade` fail, before they change anything, if a policy is invalid or a value would
+# be ignored. An upgrade also fails if a node could not start. Hooks run `tollgate policies check` and
+# `tollgate node --check` in Jobs, and Helm must be allowed to list the namespace's Services and pods.
+# Without it, an ignored value only causes a warning.
 preflight: true
+# The resources of those Jobs. By default they have the node's limits, but request only 10m and 32Mi, to fit a full host.
+preflightResources: {}
 
 # Listen on [::] (IPv6 and IPv4) instead of 0.0.0.0. Required if the pods' primary address is IPv6.
 ipv6: false
@@ -28,7 +31,7 @@ imagePullSecrets: []
 
 # Added to the pods that this chart creates.
 podLabels: {}
-# The same, and to a parent chart's pods that include `tollgate.podAnnotations`.
+# The same, and to a parent chart's pods, through `tollgate.podAnnotations`.
 podAnnotations: {}
 # Each replaces its default: that of the node's containers, and that of a DaemonSet's or StatefulSet's pods.
 # Except on OpenShift, keep an fsGroup for a StatefulSet's volumes.
@@ -207,6 +210,10 @@ prometheusRule:
   job: ""
 
 daemonset:
+  # By default, each node stops before its successor starts, which needs no spare room on the host. If `helm upgrade`
+  # finds a single host, the successor starts first, to keep the counts. To have that always:
+  #   {rollingUpdate: {maxUnavailable: 0, maxSurge: 1}}
+  updateStrategy: {}
   nodeSelector: {}
   tolerations: []
   affinity: {}

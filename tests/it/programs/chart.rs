@@ -8,6 +8,8 @@ use super::program;
 use crate::{harness::text, repository::manifests::pod::Pod};
 
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/helm/tollgate");
+/// A token as a Secret holds it, in Base64.
+const TOKEN: &str = "YS10b2tlbg==";
 
 #[test]
 #[ignore = "needs helm"]
@@ -206,7 +208,6 @@ fn the_pod_neither_overrides_settings_nor_outgrows_its_data_volume() {
 fn the_zone_and_the_dns_ttl_are_environment_variables() {
     let variable = |values: Value, name: &str| {
         let objects = render(&values).unwrap();
-        // Older releases reject unknown keys, and read the same file during an upgrade.
         assert_eq!(node_file(&objects), node_file(&render(&json!({})).unwrap()));
         let daemons = objects.iter().find(|it| it["kind"] == "DaemonSet").unwrap();
         let node = &daemons["spec"]["template"]["spec"]["containers"][0];
@@ -407,8 +408,10 @@ fn pods_take_labels_annotations_and_security_contexts() {
 }
 
 fn node_file(objects: &[Value]) -> Value {
-    let file = |name| objects.iter().find_map(|it| it["data"][name].as_str());
-    toml::from_str(file("node.toml").unwrap()).unwrap()
+    let file = objects.iter().find_map(|object| {
+        object["spec"]["template"]["metadata"]["annotations"]["tollgate/node.toml"].as_str()
+    });
+    toml::from_str(file.unwrap()).unwrap()
 }
 
 #[test]
@@ -475,30 +478,18 @@ fn a_stateful_set_saves_counters_on_its_claim() {
 #[test]
 #[ignore = "needs helm"]
 fn an_upgrade_keeps_the_certificates_and_closes_no_port_unasked() {
-    // `helm template` has no cluster, so a copy of the chart reads the installed objects from its values.
-    let directory = tempfile::tempdir().unwrap();
-    let chart = directory.path().join("tollgate");
-    let copied = Command::new("cp").args(["-R", CHART]).arg(&chart).status();
-    assert!(copied.unwrap().success());
-    let template = chart.join("templates/_access.tpl");
-    let stubbed = fs::read_to_string(&template)
-        .unwrap()
-        .replace(
-            r#"lookup "v1" "ConfigMap" .Release.Namespace"#,
-            r#"dict "data" .Values.global.files "name""#,
-        )
-        .replace(
-            r#"lookup "v1" "Secret" (first .).Release.Namespace (last .)"#,
-            r#"dict "data" (get (first .).Values.global (last .))"#,
-        );
-    fs::write(template, stubbed).unwrap();
-    let upgrade = |installed: &Value, mut values: Value| {
-        values["global"] = installed.clone();
-        render_chart(&chart, &values).map(|objects| node_file(&objects))
+    let upgrade = |installed: &Value, values: Value| {
+        render_over(installed, values).map(|objects| node_file(&objects))
     };
-    let token = json!({"token": ""});
-    let of_secret = json!({"files": {"node-2.toml": ""}, "tollgate-secret": token, "tollgate-service-token": token});
-    let of_ca = json!({"files": {"node.toml": "", "cluster.toml": ""}, "tollgate-cluster": token});
+    let token = json!({"data": {"token": TOKEN}});
+    let of_secret = json!({
+        "ConfigMap/tollgate-node": {"data": {"node-2.toml": ""}},
+        "Secret/tollgate-secret": token, "Secret/tollgate-service-token": token,
+    });
+    let of_ca = json!({
+        "ConfigMap/tollgate-node": {"data": {"node.toml": "", "cluster.toml": ""}},
+        "Secret/tollgate-cluster": token,
+    });
     let sidecar = || json!({"mode": "sidecar", "networkPolicy": {"servicePorts": []}});
 
     let kept = upgrade(&of_secret, sidecar()).unwrap();
@@ -521,7 +512,8 @@ fn an_upgrade_keeps_the_certificates_and_closes_no_port_unasked() {
     }
     for choice in [true, false] {
         let mut installed = of_secret.clone();
-        installed["files"] = json!({"node.toml": format!("http.require_token = {choice}")});
+        installed["ConfigMap/tollgate-node"]["data"] =
+            json!({"node.toml": format!("http.require_token = {choice}")});
         assert_eq!(
             upgrade(&installed, json!({})).unwrap()["http"]["require_token"],
             choice
@@ -532,6 +524,157 @@ fn an_upgrade_keeps_the_certificates_and_closes_no_port_unasked() {
         &json!({"http": {"serviceTokenSecret": "a"}}),
         "http.require_token = false",
     );
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn a_release_remembers_its_choices_and_leaves_the_files_of_0_11_alone() {
+    let files = json!({"node.toml": "http.require_token = true\n", "cluster.toml": "name = 'a'\n"});
+    let mut installed = json!({
+        "ConfigMap/tollgate-node": {"data": files},
+        "Secret/tollgate-cluster": {"data": {"token": TOKEN}},
+    });
+    let values = json!({"settings": "http.require_token = false"});
+    let first = render_over(&installed, values).unwrap();
+    assert_eq!(
+        object_named(&first, "tollgate-node").unwrap()["data"],
+        files
+    );
+
+    installed["ConfigMap/tollgate-policies"] =
+        object_named(&first, "tollgate-policies").unwrap().clone();
+    for has_files in [true, false] {
+        let objects = render_over(&installed, json!({})).unwrap();
+        assert_eq!(node_file(&objects), node_file(&first));
+        assert_eq!(object_named(&objects, "tollgate-node").is_some(), has_files);
+        installed["ConfigMap/tollgate-node"] = json!({});
+    }
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn a_closed_port_needs_a_token_for_its_callers() {
+    let closed = "http.require_token = true";
+    let with_role = |role: &str| json!({"settings": format!("[[http.token]]\nrole = '{role}'")});
+    let sidecar = |settings: &str| json!({"mode": "sidecar", "networkPolicy": {"servicePorts": []}, "settings": settings});
+    let variable = json!([{"name": "TOLLGATE_REQUIRE_TOKEN", "value": "true"}]);
+    for keys in [
+        json!({"token": TOKEN}),
+        json!({"token": TOKEN, "service-token": ""}),
+    ] {
+        let installed = json!({
+            "Secret/tollgate-secret": {"data": keys},
+            "Secret/mine": {"data": {"token": TOKEN}},
+            "Secret/other": {"data": {"password": TOKEN}},
+        });
+        for values in [
+            json!({}),
+            json!({"settings": closed}),
+            json!({"settings": "http.require_token = false", "extraEnv": variable}),
+            json!({"http": {"serviceTokenSecret": "other"}}),
+            with_role("read"),
+            sidecar(closed),
+        ] {
+            let error = render_over(&installed, values).unwrap_err();
+            assert!(error.contains("callers have none"), "{error}");
+        }
+        for values in [
+            json!({"settings": "http.require_token = false"}),
+            json!({"settings": "http.service_token_file = '/mine'"}),
+            json!({"settings": closed, "http": {"serviceTokenSecret": "mine"}}),
+            with_role("check"),
+            sidecar(""),
+        ] {
+            render_over(&installed, values).unwrap();
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn a_daemon_set_surges_only_on_a_single_host_or_on_request() {
+    let strategy = |hosts: u32, own: &Value| {
+        let installed =
+            json!({"DaemonSet/tollgate": {"status": {"desiredNumberScheduled": hosts}}});
+        let values = json!({"secrets": {"existing": "a"}, "daemonset": {"updateStrategy": own}});
+        let objects = render_over(&installed, values).unwrap();
+        let daemons = objects.iter().find(|object| object["kind"] == "DaemonSet");
+        daemons.unwrap()["spec"]["updateStrategy"].clone()
+    };
+    let on_delete = json!({"type": "OnDelete"});
+    for (hosts, surge) in [(0, 0), (1, 1), (2, 0)] {
+        // `helm upgrade --reuse-values` leaves a new value unset, as null does.
+        assert_eq!(
+            strategy(hosts, &Value::Null)["rollingUpdate"],
+            json!({"maxUnavailable": 1 - surge, "maxSurge": surge})
+        );
+        assert_eq!(strategy(hosts, &on_delete), on_delete);
+    }
+    let mut values = json!({"daemonset": {"updateStrategy": on_delete}});
+    values["mode"] = json!("statefulset");
+    assert_rejected(&values, "daemonset.updateStrategy is ignored");
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn the_preflight_checks_a_node_as_it_would_start() {
+    let objects = render(&json!({"http": {"tlsSecret": "tollgate-tls"}})).unwrap();
+    let job = object_named(&objects, "tollgate-preflight-node").unwrap();
+    assert_eq!(
+        job["metadata"]["annotations"]["helm.sh/hook"],
+        "pre-upgrade"
+    );
+    assert!(job["spec"]["template"]["metadata"]["labels"]["tollgate/cluster"].is_null());
+    let mut hooks = objects.clone();
+    hooks.retain(|object| object == job || object["kind"] == "ConfigMap");
+    assert_eq!(node_file(&hooks), node_file(&objects));
+    let pod = Pod::of(&hooks);
+    pod.run_to_its_end(pod.mount("tollgate").path(), "tollgate");
+
+    let mount = json!([{"name": "a", "mountPath": "/a"}]);
+    for (volumes, is_checked) in [
+        (json!([{"name": "a", "emptyDir": {}}]), true),
+        (json!([{"name": "a", "persistentVolumeClaim": {}}]), false),
+        // The parent chart's pod has it.
+        (json!([]), false),
+    ] {
+        let objects =
+            render(&json!({"extraVolumes": volumes, "extraVolumeMounts": mount})).unwrap();
+        let job = object_named(&objects, "tollgate-preflight-node");
+        assert_eq!(job.is_some(), is_checked, "{volumes}");
+    }
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn new_policies_must_also_suit_the_images_that_still_run() {
+    let pod = |cluster: &str, image: &str, ready: &str| {
+        json!({
+            "metadata": {"labels": {"tollgate/cluster": cluster}},
+            "spec": {"containers": [{"name": "tollgate", "image": image}, {"name": "a", "image": "a"}]},
+            "status": {"conditions": [{"type": "Ready", "status": ready}]},
+        })
+    };
+    let installed = json!({
+        "ConfigMap/tollgate-policies": {"data": {"policies.toml": "# old\n"}},
+        "Pod/": {"items": [
+            pod("prod", "tollgate:old", "True"), pod("prod", "tollgate:new", "True"),
+            pod("prod", "tollgate:missing", "False"), pod("other", "tollgate:other", "True"),
+        ]},
+    });
+    for (policies, expected) in [
+        ("# old", &["tollgate:new"][..]),
+        ("# new", &["tollgate:new", "tollgate:old"]),
+    ] {
+        let values =
+            json!({"secrets": {"existing": "a"}, "image": {"tag": "new"}, "policies": policies});
+        let objects = render_over(&installed, values).unwrap();
+        let job = objects.iter().find(|object| object["kind"] == "Job");
+        let containers = &job.unwrap()["spec"]["template"]["spec"]["containers"];
+        let containers = containers.as_array().unwrap().iter();
+        let images = Vec::from_iter(containers.map(|container| &container["image"]));
+        assert_eq!(images, expected);
+    }
 }
 
 #[test]
@@ -707,10 +850,33 @@ fn nodes_pod(values: &Value) -> Value {
     nodes.unwrap()["spec"]["template"]["spec"].clone()
 }
 
-fn render(values: &Value) -> Result<Vec<Value>, String> {
+pub(super) fn render(values: &Value) -> Result<Vec<Value>, String> {
     let mut values = values.clone();
     values["secrets"]["existing"] = json!("tollgate-secret");
     render_chart(Path::new(CHART), &values)
+}
+
+/// Renders an upgrade of the `installed` objects, whose keys are `KIND/NAME`.
+///
+/// `helm template` has no cluster, so a copy of the chart reads them from its values.
+fn render_over(installed: &Value, mut values: Value) -> Result<Vec<Value>, String> {
+    let directory = tempfile::tempdir().unwrap();
+    let chart = directory.path().join("tollgate");
+    let copied = Command::new("cp").args(["-R", CHART]).arg(&chart).status();
+    assert!(copied.unwrap().success());
+    let template = chart.join("templates/_access.tpl");
+    let stubbed = fs::read_to_string(&template).unwrap().replace(
+        "lookup (index . 1) (index . 2) (first .).Release.Namespace (last .)",
+        r#"get (first .).Values.global (print (index . 2) "/" (last .)) | default dict"#,
+    );
+    fs::write(template, stubbed).unwrap();
+    values["global"] = installed.clone();
+    render_chart(&chart, &values)
+}
+
+fn object_named<'a>(objects: &'a [Value], name: &str) -> Option<&'a Value> {
+    let mut objects = objects.iter();
+    objects.find(|object| object["metadata"]["name"] == name)
 }
 
 /// Returns the rendered objects, or Helm's error message.

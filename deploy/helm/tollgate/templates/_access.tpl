@@ -5,17 +5,48 @@ The cluster's credentials, and who may check. Where the values are silent, a run
 
 {{/* The value of `certificates.from`. */}}
 {{- define "tollgate.certificates" -}}
-{{- .Values.certificates.from | default (hasKey (include "tollgate.runningFiles" . | fromJson) "cluster.toml" | ternary "authority" "secret") }}
+{{- $installed := (include "tollgate.installed" . | fromYaml).certificates | default "secret" }}
+{{- .Values.certificates.from | default (eq $installed "secret" | ternary "secret" "authority") }}
 {{- end }}
 
-{{/* JSON with the files of the installed nodes. */}}
-{{- define "tollgate.runningFiles" -}}
-{{ (lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-node" .Values.name)).data | default dict | toJson }}
+{{/* JSON with an object in the release's namespace, from a list of the context, its API version, kind and name. */}}
+{{- define "tollgate.lookup" -}}
+{{ lookup (index . 1) (index . 2) (first .).Release.Namespace (last .) | toJson }}
+{{- end }}
+
+{{/* JSON with the files that pods of 0.11.0 and earlier mount from the ConfigMap NAME-node. */}}
+{{- define "tollgate.earlierFiles" -}}
+{{ (include "tollgate.lookup" (list . "v1" "ConfigMap" (printf "%s-node" .Values.name)) | fromJson).data | default dict | toJson }}
+{{- end }}
+
+{{/* Annotations that record the release's choices for its next upgrade. */}}
+{{- define "tollgate.choices" -}}
+tollgate/certificates: {{ include "tollgate.certificates" . }}
+tollgate/require-token: {{ include "tollgate.requireTokenIn" (include "tollgate.nodeFile" .) | quote }}
+{{- end }}
+
+{{/* YAML with the installed release's `certificates` and `requireToken`, or nothing. */}}
+{{- define "tollgate.installed" -}}
+{{- $policies := include "tollgate.lookup" (list . "v1" "ConfigMap" (printf "%s-policies" .Values.name)) | fromJson }}
+{{- $choices := dig "metadata" "annotations" dict $policies }}
+{{- $files := include "tollgate.earlierFiles" . | fromJson }}
+{{- if hasKey $choices "tollgate/certificates" -}}
+certificates: {{ get $choices "tollgate/certificates" }}
+requireToken: {{ get $choices "tollgate/require-token" | quote }}
+{{- else if $files -}}
+certificates: {{ hasKey $files "cluster.toml" | ternary "authority" "secret" }}
+requireToken: {{ include "tollgate.requireTokenIn" (values $files | join "\n") | quote }}
+{{- end }}
+{{- end }}
+
+{{/* "true", "false" or nothing, from the text of a node.toml. */}}
+{{- define "tollgate.requireTokenIn" -}}
+{{ regexFind `(?m)^\s*http\.require_token\s*=\s*\w+` . | regexFind "true|false" }}
 {{- end }}
 
 {{/* JSON with the keys of a Secret, from a list of the context and its name. */}}
 {{- define "tollgate.secretKeys" -}}
-{{ (lookup "v1" "Secret" (first .).Release.Namespace (last .)).data | default dict | keys | toJson }}
+{{ (include "tollgate.lookup" (list (first .) "v1" "Secret" (last .)) | fromJson).data | default dict | keys | toJson }}
 {{- end }}
 
 {{/* The Secret that every node mounts. */}}
@@ -53,18 +84,15 @@ key: service-token
 
 {{/* The value of `http.require_token`, unless `settings` has one. It fails rather than close a port whose callers may lack tokens. */}}
 {{- define "tollgate.requireToken" -}}
-{{- $files := include "tollgate.runningFiles" . | fromJson }}
-{{- $running := values $files | join "\n" | regexFind `(?m)^\s*http\.require_token\s*=\s*\w+` | regexFind "true|false" }}
+{{- $installed := include "tollgate.installed" . | fromYaml }}
 {{- /* Without a cluster to look at, an own service token is the sign of an earlier release. */}}
 {{- $isBlind := not (include "tollgate.secretKeys" (list . (include "tollgate.secretName" .)) | fromJsonArray) }}
 {{- if eq .Values.mode "sidecar" -}}
 true
-{{- else if $running -}}
-{{ $running }}
-{{- else if or $files (and $isBlind (or (.Values.http).serviceTokenSecret (include "tollgate.setting" (list . "http.service_token_file")))) }}
+{{- else if $installed.requireToken -}}
+{{ $installed.requireToken }}
+{{- else if or $installed (and $isBlind (or (.Values.http).serviceTokenSecret (include "tollgate.setting" (list . "http.service_token_file")))) }}
 {{- fail "checks from other pods now need a token by default, so add one of these lines to `settings`:\n  http.require_token = true    # first give every caller the service token\n  http.require_token = false   # whoever reaches the port may read and spend any quota" }}
-{{- else if not (or (include "tollgate.serviceToken" .) (include "tollgate.setting" (list . "http.service_token_file"))) }}
-{{- fail (printf "callers need a service token; add the key service-token to the Secret %s, or set http.serviceTokenSecret" (include "tollgate.secretName" .)) }}
 {{- else -}}
 true
 {{- end }}

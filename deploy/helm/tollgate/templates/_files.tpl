@@ -1,13 +1,16 @@
-{{/* cluster.toml and node.toml, which nodes read only at startup. */}}
+{{/*
+cluster.toml and node.toml, as annotations that the pod mounts. A ConfigMap would change under the pods of an earlier
+revision. The pod template does not, so those start as they did, in a stalled rollout and after `kubectl rollout undo`.
+*/}}
 {{- define "tollgate.nodeFiles" -}}
 {{- $external := ne (include "tollgate.certificates" .) "secret" -}}
 {{- if $external -}}
-cluster.toml: |
+tollgate/cluster.toml: |
   # Must be identical on all nodes. Stop every node before changing it.
   name = "{{ .Values.cluster }}"
   hash_key_file = "/etc/tollgate/cluster/hash.key"
 {{ end -}}
-node.toml: |
+tollgate/node.toml: |
   {{- include "tollgate.nodeFile" . }}
 {{- end }}
 

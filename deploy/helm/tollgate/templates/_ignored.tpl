@@ -10,6 +10,9 @@
     {{- $_ := set $unused (printf "%s.%s" $other $key) "" }}
   {{- end }}
 {{- end }}
+{{- if ne $mode "daemonset" }}
+  {{- $_ := set $unused "daemonset.updateStrategy" "" }}
+{{- end }}
 {{- if ne $mode "statefulset" }}
   {{- $_ := merge $unused (dict "statefulset.replicas" "3" "persistence.size" "5Gi" "persistence.storageClass" "" "persistence.maxDiskMb" "4096") }}
   {{- if not (include "tollgate.sidecarDiskMb" .) }}
@@ -27,6 +30,9 @@
       {{- $_ := merge $unused (dict "podLabels" "" "imagePullSecrets" "") }}
     {{- end }}
   {{- end }}
+{{- end }}
+{{- if not $values.preflight }}
+  {{- $_ := set $unused "preflightResources" "" }}
 {{- end }}
 {{- range $path, $default := $unused }}
   {{- $value := $values }}

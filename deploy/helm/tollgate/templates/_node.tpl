@@ -1,7 +1,7 @@
 {{/*
-Templates that add a node to a pod: `tollgate.initContainers`, `tollgate.container`, `tollgate.volumes` and
-`tollgate.podLabels`. `tollgate.serviceEnv` is for the application's container. A parent chart includes
-them, with `.Subcharts.tollgate` as their context. The image contains only the tollgate binary and has no shell.
+Templates that add a node to a pod: `tollgate.initContainers`, `tollgate.container`, `tollgate.volumes`,
+`tollgate.podAnnotations` and `tollgate.podLabels`. `tollgate.serviceEnv` is for the application's container. A parent
+chart includes them, with `.Subcharts.tollgate` as their context. The image has only the tollgate binary and no shell.
 */}}
 
 {{- define "tollgate.image" -}}
@@ -49,9 +49,9 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 tollgate/cluster: {{ .Values.cluster }}
 {{- end }}
 
-{{/* Restarts the pods when a file that is read only at startup changes. */}}
+{{/* The node cannot start without these, because they hold its files. */}}
 {{- define "tollgate.podAnnotations" -}}
-checksum/node: {{ include "tollgate.nodeFiles" . | sha256sum | trunc 16 | quote }}
+{{ include "tollgate.nodeFiles" . }}
 {{- with .Values.podAnnotations }}
 {{ toYaml . }}
 {{- end }}
@@ -227,7 +227,7 @@ securityContext:
 resources:
   {{- toYaml .Values.resources | nindent 2 }}
 volumeMounts:
-  - name: tollgate-node
+  - name: tollgate-files
     mountPath: /etc/tollgate/node
     readOnly: true
   # Kubernetes does not update subPath mounts, so mount the whole directory.
@@ -306,9 +306,15 @@ volumeMounts:
 {{- end }}
 
 {{- define "tollgate.volumes" -}}
-- name: tollgate-node
-  configMap:
-    name: {{ .Values.name }}-node
+{{- /* Not `tollgate-node`, which was a ConfigMap: after `kubectl rollout undo`, an apply would merge the two sources. */ -}}
+- name: tollgate-files
+  downwardAPI:
+    items:
+      {{- range $annotation, $_ := include "tollgate.nodeFiles" . | fromYaml }}
+      - path: {{ base $annotation }}
+        fieldRef:
+          fieldPath: metadata.annotations['{{ $annotation }}']
+      {{- end }}
 {{ include "tollgate.policyVolume" (list . (printf "%s-policies" .Values.name)) }}
 - name: tollgate-cluster
   secret:

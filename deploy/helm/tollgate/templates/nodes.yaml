@@ -29,12 +29,24 @@ spec:
           requests:
             storage: {{ .Values.persistence.size }}
   {{- else }}
-  # Start each new node before the old one stops, so that even a single host keeps its counts.
+  {{- $running := include "tollgate.lookup" (list . "apps/v1" "DaemonSet" .Values.name) | fromJson }}
   updateStrategy:
+    {{- if $values.updateStrategy }}
+    {{- toYaml $values.updateStrategy | nindent 4 }}
+    {{- else if eq (dig "status" "desiredNumberScheduled" 0 $running | int) 1 }}
+    # The only node can hand its counts only to its successor, so that starts first.
     type: RollingUpdate
     rollingUpdate:
       maxUnavailable: 0
       maxSurge: 1
+    {{- else }}
+    # Each node hands off its counts and stops before its successor starts, so a full host can roll too.
+    # On a single host, swap the two numbers, or a rollout resets the counters.
+    type: RollingUpdate
+    rollingUpdate:
+      maxUnavailable: 1
+      maxSurge: 0
+    {{- end }}
   {{- end }}
   minReadySeconds: 10
   template:

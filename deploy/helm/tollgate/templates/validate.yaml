@@ -14,10 +14,10 @@
 {{- end }}
 
 {{- $from := include "tollgate.certificates" . }}
-{{- with include "tollgate.runningFiles" . | fromJson }}
-  {{- $usesSecret := not (hasKey . "cluster.toml") }}
+{{- with include "tollgate.installed" . | fromYaml }}
+  {{- $usesSecret := eq .certificates "secret" }}
   {{- if ne $usesSecret (eq $from "secret") }}
-    {{- fail (printf "the installed cluster uses %s, and certificates.from=%s would reset its counters; keep the previous value, or stop all nodes and delete the ConfigMap %s-node first" (ternary "certificates.from=secret" "an external CA" $usesSecret) $from $.Values.name) }}
+    {{- fail (printf "the installed cluster uses %s, and certificates.from=%s would reset its counters; keep the previous value, or stop all nodes and delete the ConfigMaps %[3]s-policies and %[3]s-node first" (ternary "certificates.from=secret" "an external CA" $usesSecret) $from $.Values.name) }}
   {{- end }}
 {{- end }}
 {{- if and .Values.secrets.existing (ne $from "secret") }}
@@ -29,6 +29,25 @@
   kubectl get namespace %[1]s || kubectl create namespace %[1]s
   for key in secret token service-token; do echo "$key=$(openssl rand -hex 32)"; done | kubectl -n %[1]s create secret generic %[2]s --from-env-file=/dev/stdin
 With helm template, also set secrets.existing=%[2]s, or certificates.from=authority to keep an external CA` .Release.Namespace $secret) }}
+{{- end }}
+
+{{- /* A closed port needs a token that opens it, whether `settings`, the running release or the default closed it. */}}
+{{- $nodeFile := include "tollgate.nodeFile" . }}
+{{- $isClosed := eq (include "tollgate.requireTokenIn" $nodeFile) "true" }}
+{{- range .Values.extraEnv }}
+  {{- if and (eq .name "TOLLGATE_REQUIRE_TOKEN") .value }}{{ $isClosed = ne (toString .value) "false" }}{{ end }}
+{{- end }}
+{{- $servesOwnPod := and (eq .Values.mode "sidecar") (regexMatch `(?m)^\s*http\.open_on_loopback\s*=\s*true` $nodeFile) }}
+{{- $hasNamedToken := regexMatch `(?m)^[^#\n]*\brole\s*=\s*["'](check|service)["']` (.Values.settings | default "") }}
+{{- $hasOwnTokens := or $hasNamedToken (include "tollgate.setting" (list . "http.service_token_file")) }}
+{{- if and $isClosed (not $servesOwnPod) (not $hasOwnTokens) }}
+  {{- $token := include "tollgate.serviceToken" . | fromYaml | default (dict "name" $secret "key" "service-token") }}
+  {{- /* If Helm cannot see the Secret, the node requires the file, and so does the preflight. */}}
+  {{- with (include "tollgate.lookup" (list . "v1" "Secret" $token.name) | fromJson).data }}
+    {{- if not (get . $token.key | b64dec | trim) }}
+      {{- fail (printf "checks need a token, but callers have none; put a service token in the key %s of the Secret %s, name another Secret in http.serviceTokenSecret, or add `http.require_token = false` to settings" $token.key $token.name) }}
+    {{- end }}
+  {{- end }}
 {{- end }}
 
 {{- range $name, $_ := include "tollgate.protocolPorts" . | fromYaml }}

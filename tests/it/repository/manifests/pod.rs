@@ -86,6 +86,14 @@ impl Pod {
                 fs::write(to.join(file), moved(root, content.as_str().unwrap())).unwrap();
             }
         }
+        let items = volume["downwardAPI"]["items"].as_array();
+        for item in items.into_iter().flatten() {
+            let field = item["fieldRef"]["fieldPath"].as_str().unwrap();
+            let name = field.strip_prefix("metadata.annotations['").unwrap();
+            let content = &self.template["metadata"]["annotations"][name.trim_end_matches("']")];
+            let file = to.join(item["path"].as_str().unwrap());
+            fs::write(file, moved(root, content.as_str().unwrap())).unwrap();
+        }
         if volume["secret"]["secretName"] == "tollgate-tls" {
             assert_exit(cluster, "certs issue --node localhost --replace", 0, "");
             fs::copy(cluster.join("localhost.pem"), to.join("tls.crt")).unwrap();
