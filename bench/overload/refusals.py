@@ -88,7 +88,7 @@ def relay_to(node_port: int) -> Iterator[Relay]:
     with recipes.reserved_port() as port, recipes.reserved_port() as statistics_port:
         command = setup.write(Path(), {8000: port, 8080: statistics_port, 7600: node_port})
         with running(*command, cpus=len(CPUS)):
-            wait_until(lambda: is_refused(f"http://127.0.0.1:{port}/v1/forward-auth/api"))
+            wait_until(lambda: is_refused(f"http://127.0.0.1:{port}/v1/forward-auth/default"))
             yield Relay(port, statistics_port)
 
 

@@ -1,4 +1,4 @@
-# tail -n 0 -F /var/log/envoy/access.log | tollgate follow --policy api
+# tail -n 0 -F /var/log/envoy/access.log | tollgate follow
 
 # Start Envoy with --file-flush-interval-msec 100, or it holds rows back for ten seconds.
 # In the site's connection manager:

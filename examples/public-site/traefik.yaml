@@ -1,4 +1,4 @@
-# tail -n 0 -F /var/log/traefik/access.log | tollgate follow --policy api --field header.authorization=request_Tollgate-Credentials
+# tail -n 0 -F /var/log/traefik/access.log | tollgate follow --field header.authorization=request_Tollgate-Credentials
 
 # In the static configuration:
 accessLog:

@@ -103,5 +103,5 @@ def recipe(name: str, is_inner: bool) -> recipes.Setup:
     for file, text in setup.files.items():
         text = re.sub(r"(?i)(timeout:? (?:\w+ )?|\binter )[\d.]+m?s\b", rf"\g<1>{PATIENCE}s", text)
         text = re.sub(r'(timeout = |timeout-ms, value: ")\d+', rf"\g<1>{PATIENCE * 1000}", text)
-        setup.files[file] = text.replace("forward-auth/api", f"forward-auth/{name}")
+        setup.files[file] = text.replace("forward-auth/default", f"forward-auth/{name}")
     return setup

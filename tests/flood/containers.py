@@ -17,7 +17,7 @@ FLOOD_SCRIPT = """
 local count = 0
 function request()
   count = count + %d
-  local body = '{"policy": "api", "attributes": {"ip": "10.%d.' .. math.floor(count / 256) %% 256 .. '.' .. count %% 256 .. '"}}'
+  local body = '{"policy": "default", "attributes": {"ip": "10.%d.' .. math.floor(count / 256) %% 256 .. '.' .. count %% 256 .. '"}}'
   return wrk.format("POST", "/v1/check", {["Content-Type"] = "application/json"}, body)
 end
 """

@@ -49,7 +49,7 @@ class Node:
         return self.metric("withdrawn_admissions_total") + self.metric(r'\S*status="499"')
 
     def owns(self, address):
-        counter = json.loads(self.get(f"/v1/keys?policy=api&limit=per-ip&attr.ip={address}"))
+        counter = json.loads(self.get(f"/v1/keys?policy=default&limit=per-ip&attr.ip={address}"))
         return counter["owner"] == self.announcement["id"]
 
     def lists(self, other: "Node") -> bool:

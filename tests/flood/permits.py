@@ -46,7 +46,6 @@ LANES = 3
 
 RATE = """
 [[limit]]
-policy = "api"
 name = "rate"
 key = ["ip"]
 limit = 1000000
@@ -55,7 +54,6 @@ window = "1d"
 """Its headers distinguish a node's decision from a request that passed unchecked."""
 PERMITS = """
 [[limit]]
-policy = "api"
 name = "{name}"
 match.path = "/stream/{name}"
 key = ["ip"]
@@ -64,7 +62,7 @@ limit = {limit}
 {ttl}
 """
 TTLS = {"with-ttl": 'ttl = "10m"', "without-ttl": ""}
-PATIENT = {"POLICY": "api", "DEADLINE_MS": "30000", "TRUSTED_PROXIES": "127.0.0.1/32"}
+PATIENT = {"POLICY": "default", "DEADLINE_MS": "30000", "TRUSTED_PROXIES": "127.0.0.1/32"}
 EXPECTED_LINE = re.compile(r"INFO|[Tt]ollgate.* is (down|back)")
 """A service may log only its start, and that a node restarts."""
 NODE_ERROR = re.compile(r".*(?: ERROR |panic|malformed|does not understand).*")
@@ -260,7 +258,7 @@ def node_crashes(folder: Path) -> str:
 
         def release(user: User) -> None:
             user.end_streams()
-            counter = f"/v1/keys?policy=api&limit={user.limit}&attr.ip={user.address}"
+            counter = f"/v1/keys?policy=default&limit={user.limit}&attr.ip={user.address}"
             expect("the permits are released", lambda: json.loads(node.get(counter))["used"] == 0, RELEASE)
 
         each(users, "before the crash", release)

@@ -29,7 +29,6 @@ from verdicts import exit_code, judge
 PACKAGES = ("asgi", "wsgi", "express", "go", "axum")
 POLICIES = """
 [[limit]]
-policy = "api"
 name = "quota"
 key = ["ip"]
 limit = 1000000

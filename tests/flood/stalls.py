@@ -258,7 +258,7 @@ def workers_keep_waiting(trial):
     assert ledger.send() == 200
     ledger.sent = 0
     end = time.monotonic() + 6
-    trial.nodes.members[2].post("/v1/pause", {"policy": "api", "attributes": {"ip": worker.address}, "for_ms": 6000})
+    trial.nodes.members[2].post("/v1/pause", {"policy": "default", "attributes": {"ip": worker.address}, "for_ms": 6000})
     with ThreadPoolExecutor(20) as pool:
         calls = [pool.submit(Traffic.timed, ledger.send) for _ in range(20)]
         time.sleep(1.5)

@@ -57,7 +57,7 @@ class Result(NamedTuple):
 def check(node: Node, address: str, cost: int = 1) -> Result:
     start = time.monotonic()
     with closing(HTTPConnection(urlsplit(node.url).netloc, timeout=PATIENCE)) as connection:
-        body = json.dumps({"policy": "api", "attributes": {"ip": address}, "cost": cost})
+        body = json.dumps({"policy": "default", "attributes": {"ip": address}, "cost": cost})
         connection.request("POST", "/v1/check", body, {"Content-Type": "application/json"})
         decision = json.load(connection.getresponse())
     return Result(decision["allowed"], decision["limits"][0]["degraded"], time.monotonic() - start)

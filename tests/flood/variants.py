@@ -56,7 +56,7 @@ def istio():
 
 
 def nginx_web():
-    setup = nginx().insert_before("upstream tollgate", cors("nginx"))
+    setup = nginx().insert_before("upstream tollgate {", cors("nginx"))
     setup.insert_before("add_header Retry-After", cors("nginx", 1))
     return setup.insert_before(NGINX_SERVICE, websockets("nginx"))
 
@@ -84,7 +84,7 @@ def envoy_web():
 
 
 def nginx_grpc():
-    setup = nginx().replace("proxy_pass http://127.0.0.1:7699;", grpc("nginx")).replace("return 429;", grpc("nginx", 1))
+    setup = nginx().replace("proxy_pass http://$tollgate_site;", grpc("nginx")).replace("return 429;", grpc("nginx", 1))
     setup.has_grpc_service = True
     return setup
 
@@ -96,7 +96,7 @@ def envoy_grpc():
 
 
 def nginx_tls():
-    return nginx().replace("http://tollgate", "https://tollgate").insert_before("proxy_connect_timeout", tls("nginx"))
+    return nginx().replace("http://tollgate/", "https://tollgate/").insert_before("proxy_connect_timeout", tls("nginx"))
 
 
 def caddy_tls():

@@ -36,6 +36,7 @@ spec:
                 initial_metadata:
                   - { key: x-envoy-upstream-rq-per-try-timeout-ms, value: "4000" }
                   - { key: tollgate-withdraw, value: on-close }
+                  - { key: authorization, value: Bearer TOKEN }
     - applyTo: VIRTUAL_HOST
       match: { context: GATEWAY }
       patch:

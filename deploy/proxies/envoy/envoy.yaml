@@ -66,7 +66,7 @@ static_resources:
                             # forged length with an empty one, and would turn the failed check of a gRPC call into 200.
                             - { key: x-forwarded-content-length, value: " %REQ(content-length)%" }
                             - { key: content-type, value: " %REQ(content-type)%" }
-                        path_prefix: /v1/forward-auth/api
+                        path_prefix: /v1/forward-auth/default
                         authorization_response:
                           allowed_client_headers:
                             patterns:

@@ -65,7 +65,7 @@ core.register_action("tollgate", { "http-req" }, function(txn)
             return admit_unchecked(txn, "no node is reachable")
         end
         response = core.httpclient():get({
-            url = "http://127.0.0.1:7699/v1/forward-auth/api",
+            url = "http://127.0.0.1:7699/v1/forward-auth/default",
             headers = headers,
             timeout = 5000,
         })

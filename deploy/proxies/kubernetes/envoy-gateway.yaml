@@ -14,7 +14,7 @@ spec:
     # List every header that your policy reads, and no forwarding header other than x-forwarded-for.
     headersToExtAuth: [x-forwarded-for, accept, cookie, user-agent, x-api-key]
     http:
-      path: /v1/forward-auth/api
+      path: /v1/forward-auth/default
       backendRefs:
         - { name: tollgate-http, namespace: tollgate, port: 7600 }
 ---

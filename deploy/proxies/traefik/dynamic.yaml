@@ -13,7 +13,7 @@ http:
   middlewares:
     tollgate:
       forwardAuth:
-        address: http://127.0.0.1:7699/v1/forward-auth/api
+        address: http://127.0.0.1:7699/v1/forward-auth/default
         trustForwardHeader: false
         maxResponseBodySize: 1048576
     # For use behind a load balancer or CDN, which may pass these headers on from the client.

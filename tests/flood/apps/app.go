@@ -24,7 +24,7 @@ func main() {
 	}
 	mode := os.Getenv("MODE")
 	config := tollgate.Config{Nodes: strings.Split(os.Getenv("NODE"), ","), FailClosed: mode == "reserve"}
-	options := tollgate.Options{Policy: "api"}
+	options := tollgate.Options{Policy: "default"}
 	if os.Getenv("POLICY") != "" {
 		if err := configureContract(&config, &options); err != nil {
 			log.Fatal(err)
@@ -94,7 +94,7 @@ func configureContract(config *tollgate.Config, options *tollgate.Options) (err 
 func reserving(client *tollgate.Client, waits bool, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		ip, _, _ := net.SplitHostPort(r.RemoteAddr)
-		request := tollgate.Request{Policy: "api", Attributes: tollgate.Attributes{"ip": ip}}
+		request := tollgate.Request{Policy: "default", Attributes: tollgate.Attributes{"ip": ip}}
 		if waits {
 			request.MaxWait = 30 * time.Second
 		}

@@ -20,13 +20,13 @@ const contract = policy && {
   attributes: (request) => ({ user: request.get('x-attribute-user') }),
 };
 const client = new Client(process.env.NODE.split(','), { failClosed: mode === 'reserve', ...patience });
-const options = { policy: 'api', maxWaitMs: mode === 'wait' ? 30_000 : undefined };
+const options = { policy: 'default', maxWaitMs: mode === 'wait' ? 30_000 : undefined };
 const reserve = (request, response, next) =>
   client.reserve({ ip: request.ip }, options, () => next()).catch((error) => {
     if (!(error instanceof RateLimited)) throw error;
     response.sendStatus(error.decision.reason === 'limit_exceeded' ? 429 : 503);
   });
-app.use(mode ? reserve : rateLimit({ client, policy: 'api', ...contract }));
+app.use(mode ? reserve : rateLimit({ client, policy: 'default', ...contract }));
 app.use((request, response, next) => {
   const delayMs = request.get('x-delay-ms');
   if (delayMs) setTimeout(next, Number(delayMs));

@@ -8,8 +8,8 @@ from typing import Any
 
 NODE = os.environ["NODE"]
 MODE = os.environ["MODE"]
-OPTIONS = {"client": NODE.split(","), "policy": "api"}
-RESERVATION = {"policy": "api", "max_wait": 30 if MODE == "wait" else None}
+OPTIONS = {"client": NODE.split(","), "policy": "default"}
+RESERVATION = {"policy": "default", "max_wait": 30 if MODE == "wait" else None}
 STORAGE = NODE.replace("http", "tollgate")
 STORAGE_LIMIT = "30/year"
 WORK_SECONDS = int(os.environ["WORK_MS"]) / 1000

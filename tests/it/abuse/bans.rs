@@ -10,8 +10,7 @@ use crate::{
 };
 
 const WITHIN: Duration = Duration::from_secs(90);
-const SCANNERS: &str =
-    "[[limit]]\npolicy = 'api'\nname = 'scanners'\nkey = ['ip']\nlimit = 2\nwindow = '15m'\n";
+const SCANNERS: &str = "[[limit]]\nname = 'scanners'\nkey = ['ip']\nlimit = 2\nwindow = '15m'\n";
 const BY_STATUS: &str = "statuses = [404]\nban.for = '1h'\n";
 
 fn start(policies: &str) -> Dev {
@@ -48,7 +47,7 @@ fn addresses() -> impl Iterator<Item = String> {
 }
 
 fn call(node: &mut Node, ip: &str, target: &str, more: &Value) -> Answered {
-    let mut body = json!({"policy": "api", "peer": ip, "method": "GET", "target": target});
+    let mut body = json!({"policy": "default", "peer": ip, "method": "GET", "target": target});
     let members = body.as_object_mut().unwrap();
     members.extend(more.as_object().cloned().unwrap_or_default());
     node.post("/v1/check-request", body.to_string()).unwrap()
@@ -128,7 +127,7 @@ fn a_real_ban_outlasts_shadow_mode_and_a_reset_lifts_both_kinds() {
     follower.feed(rows(2, "192.0.2.2", 404, 0));
     follower.until_printed("192.0.2.2 would be banned by scanners");
     assert_eq!(listed(&dev), [0, 2]);
-    command(&dev, "keys reset --limit api/scanners ip=192.0.2.2");
+    command(&dev, "keys reset --limit default/scanners ip=192.0.2.2");
     assert_eq!(listed(&dev), [0, 1]);
 
     reload(&dev, &enforced, 2);

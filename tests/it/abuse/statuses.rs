@@ -22,14 +22,12 @@ pub(crate) const BANS: &str = include_str!("statuses.toml");
 pub(crate) const ZONE: &str = "Asia/Kolkata";
 const OTHER_LIMITS: &str = "
 [[limit]]
-policy = 'api'
 name = 'pages'
 key = ['ip']
 limit = 1000
 window = '1h'
 
 [[limit]]
-policy = 'api'
 name = 'errors'
 key = ['ip']
 match.path = '/search'
@@ -38,7 +36,6 @@ limit = 3
 window = '1h'
 
 [[limit]]
-policy = 'api'
 name = 'strict'
 key = ['ip']
 match.path = '/token'
@@ -58,8 +55,7 @@ fn start(nodes: u16, more: &[&str]) -> Dev {
 
 fn call(node: &mut Node, ip: &str, request: &str, status: Option<u16>) -> Answered {
     let (method, target) = request.split_once(' ').unwrap();
-    let body =
-        json!({"policy": "api", "peer": ip, "method": method, "target": target, "status": status});
+    let body = json!({"policy": "default", "peer": ip, "method": method, "target": target, "status": status});
     node.post("/v1/check-request", body.to_string()).unwrap()
 }
 
@@ -82,7 +78,7 @@ fn serve(node: &mut Node, ip: &str, request: &str, status: u16) -> bool {
 }
 
 pub(crate) fn used(dev: &Dev, limit: &str, ip: &str) -> Value {
-    let path = format!("/v1/keys?policy=api&limit={limit}&attr.ip={ip}");
+    let path = format!("/v1/keys?policy=default&limit={limit}&attr.ip={ip}");
     let mut response = dev.node(0).get(&path).unwrap();
     assert_eq!(response.status, 200, "{}", response.text);
     response.body["used"].take()
@@ -117,7 +113,7 @@ impl Follower {
     ) -> Self {
         let output = dev.folder.join(format!("follow-{node}.log"));
         let mut command = tollgate();
-        command.args(["follow", "--policy", "api", "--to", &dev.nodes[node].http]);
+        command.args(["follow", "--to", &dev.nodes[node].http]);
         command.args(options).env("TZ", ZONE);
         let process = Process::spawn(command.stdin(input).stderr(File::create(&output).unwrap()));
         let follower = Self { process, output };
@@ -214,7 +210,7 @@ fn settlements_refunds_and_costs_leave_the_count_alone() {
     let node = &mut dev.node(0);
     assert!(serve(node, "192.0.2.1", "GET /a", 404));
     let check = |cost| {
-        json!({"policy": "api", "cost": cost, "attributes": {"ip": "192.0.2.1"}}).to_string()
+        json!({"policy": "default", "cost": cost, "attributes": {"ip": "192.0.2.1"}}).to_string()
     };
     for cost in [0, 50] {
         let id = node.post("/v1/reserve", check(cost)).unwrap().body["id"].take();
@@ -338,7 +334,7 @@ fn follow_bans_no_one_falsely_through_restarts_and_bad_rows() {
         &dev.folder,
         &format!("follow --policy ap --to {}", dev.nodes[0].http),
         2,
-        "api",
+        "default",
     );
 }
 
@@ -378,8 +374,8 @@ fn a_ban_that_cannot_work_gets_advice() {
     });
     let node = &mut dev.node(0);
     let advice = [
-        "api/scanners counts responses, but no caller",
-        "api/strict counts failures, but its callers report only successes",
+        "default/scanners counts responses, but no caller",
+        "default/strict counts failures, but its callers report only successes",
         "idle/login waits for failures",
     ];
     let given = || {

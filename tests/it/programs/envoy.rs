@@ -104,7 +104,8 @@ fn envoy_connects_by_socket_by_mutual_tls_and_with_the_istio_patches() {
             "validation_context": {"trusted_ca": file("ca.pem")},
         },
     }});
-    let istio = Recipe::new(&cluster.nodes[1]).with_istio_patches();
+    let mut istio = Recipe::new(&cluster.nodes[0]).with_istio_patches();
+    *istio.service_address() = local.service_address().clone();
     for (recipe, remaining) in [(local, 999), (tls, 998), (istio, 997)] {
         let gateway = Gateway::start(recipe.patient());
         assert_eq!(

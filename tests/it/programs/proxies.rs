@@ -3,9 +3,12 @@
 mod additions;
 mod client;
 mod error_page;
+mod front_server;
+mod gateways;
 mod gitea;
 mod headers;
 mod lifecycle;
+mod manual;
 mod outer_proxy;
 mod process;
 mod public_site;
@@ -166,7 +169,7 @@ fn dot_segments_lift_no_limit_behind_nginx() {
 fn an_admitted_check_has_a_body_behind_traefik() {
     let site = Site::start(Recipe::Traefik, &PATIENT);
     let proxy = site.proxy(0, Timeouts::Long);
-    let admitted = Client::new(2, proxy.private).expect(200, "GET /v1/forward-auth/api", &[]);
+    let admitted = Client::new(2, proxy.private).expect(200, "GET /v1/forward-auth/default", &[]);
     assert_eq!(admitted.body, "admitted\n");
 }
 
@@ -222,7 +225,7 @@ fn enforces_limits(recipe: Recipe) {
     assert!(!proxies[0].log().to_lowercase().contains("deprecated"));
 
     let file = site.cluster.folder.join("policies.toml");
-    fs::write(&file, policies().replace("\"api\"", "\"other\"")).unwrap();
+    fs::write(&file, policies().replace("\"default\"", "\"other\"")).unwrap();
     until_status(&client, 200);
     site.cluster.until_logged(0, "policies are gone", 1);
     fs::write(&file, policies()).unwrap();
@@ -417,7 +420,7 @@ fn policies() -> String {
     let replacements = [
         (
             "[[limit]]",
-            "[[policy]]\nheaders = ['draft-10', 'x-ratelimit']\nname = \"api\"\n\n[[limit]]",
+            "[[policy]]\nheaders = ['draft-10', 'x-ratelimit']\nname = \"default\"\n\n[[limit]]",
         ),
         ("limit = 100", "limit = 1000000"),
     ];

@@ -32,7 +32,7 @@ fn the_commands_lead_from_a_log_to_live_limits() {
     let flags = node.strip_prefix("tollgate node").unwrap();
     let _node = host.start(&format!("{flags} --data-dir data"));
     let attributes = json!({"ip": GUESSER, "method": "POST", "path": "/contact"});
-    let body = json!({"policy": "api", "attributes": attributes}).to_string();
+    let body = json!({"policy": "default", "attributes": attributes}).to_string();
     let check = || host.api().post("/v1/check", body.as_str()).unwrap().status;
     until("top lists the client", PATIENCE, || {
         assert_eq!([(); 4].map(|()| check()), [200; 4]);

@@ -77,7 +77,7 @@ fn a_script_from_another_origin_can_read_a_refusal() {
         );
         page.say(&script).unwrap()
     };
-    for recipe in Recipe::ALL {
+    for recipe in Recipe::releases() {
         let query = format!("{recipe:?}");
         let proxy = start(with_cors(recipe, &origin), &cluster, service.address);
         assert_eq!(fetch(&proxy, &query), json!([200, false]), "{recipe:?}");
@@ -96,7 +96,7 @@ fn with_cors(recipe: Recipe, origin: &str) -> Setup {
     let setup = recipe.setup();
     match recipe {
         Recipe::Nginx | Recipe::Nginx429 => setup
-            .insert_before("upstream tollgate", &block(0))
+            .insert_before("upstream tollgate {", &block(0))
             .insert_before("add_header Retry-After", &block(1)),
         Recipe::Caddy | Recipe::OldestCaddy => setup.insert_before("forward_auth 127", &block(0)),
         Recipe::Traefik => setup
@@ -186,7 +186,7 @@ fn grpc_callers_get_resource_exhausted() {
     let nginx = Recipe::Nginx
         .setup()
         .replace(":8000;", ":8000 http2;")
-        .replace("proxy_pass http://127.0.0.1:7699;", &block(0))
+        .replace("proxy_pass http://$tollgate_site;", &block(0))
         .replace("return 429;", &block(1));
     let envoy = || {
         let block = |index| Recipe::Envoy.snippet("gRPC", index);

@@ -476,7 +476,7 @@ pub(super) fn follow(recipe: Recipe, proxy: &Proxy, dev: &Dev, node: usize) -> (
         .lines()
         .next()
         .unwrap()
-        .split_once(" | tollgate follow --policy api")
+        .split_once(" | tollgate follow")
         .unwrap();
     let mut words = Vec::from_iter(tail.strip_prefix("# tail ").unwrap().split(' '));
     let log = words

@@ -178,7 +178,8 @@ fn a_suggested_policy_loads_a_gallery_and_refuses_readably() {
 #[test]
 #[ignore = "needs chromium and the proxies"]
 fn a_browser_does_not_keep_a_refused_script() {
-    let policies = "limit = [{ policy = 'api', name = 'a', key = ['ip'], match.path = '*.js', limit = 1, window = '1d' }]";
+    let policies =
+        "limit = [{ name = 'a', key = ['ip'], match.path = '*.js', limit = 1, window = '1d' }]";
     let (cluster, service) = (Dev::start_alone(&options(policies)), Service::start());
     let setup = Recipe::Caddy.setup().insert_before(
         "forward_auth 127",
@@ -202,7 +203,7 @@ fn a_browser_does_not_keep_a_refused_script() {
         page.until("the script has a result", "window.result !== ''");
         assert_eq!(page.say("window.result"), Some(json!(expected)));
         let reset = format!(
-            "keys reset --limit api/a ip=127.0.0.1 --to {}",
+            "keys reset --limit default/a ip=127.0.0.1 --to {}",
             cluster.nodes[0].http
         );
         assert!(run_in(&cluster.folder, &reset).status.success());

@@ -45,19 +45,19 @@ pub(super) fn admits_a_rejected_check(recipe: Recipe) {
     closed.client(2).expect(429, LOGIN, &[]);
 
     let file = cluster.folder.join("policies/site.toml");
-    fs::write(&file, policies().replace("\"api\"", "\"other\"")).unwrap();
+    fs::write(&file, policies().replace("\"default\"", "\"other\"")).unwrap();
     assert_undecided();
     until_cause_is_logged(recipe, &open, "policy");
 
     // Envoy's URL has no options, because its query is the visitor's.
     if recipe != Recipe::Envoy {
         let url = match recipe {
-            Recipe::Traefik | Recipe::Haproxy => "forward-auth/api",
+            Recipe::Traefik | Recipe::Haproxy => "forward-auth/default",
             Recipe::Nginx
             | Recipe::Nginx429
             | Recipe::Caddy
             | Recipe::OldestCaddy
-            | Recipe::Envoy => "forward-auth/api?",
+            | Recipe::Envoy => "forward-auth/default?",
         };
         let wrong = recipe.setup().replace(url, "forward-auth/other?a=b&");
         let wrong = start(logging(recipe, wrong), &cluster, service.address);
@@ -70,7 +70,7 @@ pub(super) fn admits_a_rejected_check(recipe: Recipe) {
     // A new file that the node cannot read may hold the policy.
     fs::write(file.with_file_name("new.toml"), "[[limit]]\nlimit =").unwrap();
     until("the policy is not loaded", DEADLINE, || {
-        let response = cluster.node(0).get("/v1/forward-auth/api").ok()?;
+        let response = cluster.node(0).get("/v1/forward-auth/default").ok()?;
         response.text.contains("is not loaded").then_some(())
     });
     assert_undecided();
@@ -89,7 +89,10 @@ pub(super) fn admits_no_refusal(recipe: Recipe) {
     for status in [401, 404, 500, 502, 503, 504] {
         fs::write(cluster.folder.join("policies.toml"), refusing_with(status)).unwrap();
         until("the node has the status", DEADLINE, || {
-            let response = cluster.node(0).get("/v1/forward-auth/api/closed").ok()?;
+            let response = cluster
+                .node(0)
+                .get("/v1/forward-auth/default/closed")
+                .ok()?;
             (response.status == status).then_some(())
         });
         let expected = match recipe {
@@ -113,7 +116,7 @@ pub(super) fn admits_no_refusal(recipe: Recipe) {
 #[test]
 #[ignore = "needs curl and the proxies"]
 fn no_target_changes_the_checks_policy_or_options() {
-    let policies = "limit = [{ policy = 'api', name = 'a', except.path = '/private', limit = 0, window = '1h' }]";
+    let policies = "limit = [{ name = 'a', except.path = '/private', limit = 0, window = '1h' }]";
     let cluster = Dev::start(&options(policies));
     let service = Service::start();
     let targets = [
@@ -169,7 +172,7 @@ fn no_target_changes_the_checks_policy_or_options() {
 #[test]
 #[ignore = "needs nginx"]
 fn nginx_tries_the_next_node_and_marks_none_down() {
-    let only_other = policies().replace("\"api\"", "\"other\"");
+    let only_other = policies().replace("\"default\"", "\"other\"");
     let first = Dev::start(&options(&only_other));
     let second = Dev::start(&options(&policies()));
     let service = Service::start();
@@ -178,12 +181,12 @@ fn nginx_tries_the_next_node_and_marks_none_down() {
         .setup()
         .insert_before("keepalive 1024", &backup)
         .insert_before(
-            "upstream tollgate",
-            "map $http_x_site $policy { default api; other other; }",
+            "upstream tollgate {",
+            "map $http_x_site $policy { default default; other other; }",
         )
-        .replace("forward-auth/api", "forward-auth/$policy");
+        .replace("forward-auth/default", "forward-auth/$policy");
     let proxy = start(setup, &first, service.address);
-    // Only the second node knows `api`, and only the first knows `other`.
+    // Only the second node knows `default`, and only the first knows `other`.
     for status in [200, 200, 200, 429, 429, 429] {
         proxy.client(2).expect(status, LOGIN, &[]);
         proxy.client(2).expect(status, LOGIN, &["X-Site: other"]);
@@ -223,10 +226,10 @@ pub(super) fn until_cause_is_logged(recipe: Recipe, proxy: &Proxy, cause: &str) 
 /// Refuses `/closed`, and finds `/keyed` invalid without a key.
 fn refusing_with(status: u16) -> String {
     format!(
-        "policy = [{{ name = 'api', deny_status = {status}, undecided_status = {status} }}]
+        "policy = [{{ name = 'default', deny_status = {status}, undecided_status = {status} }}]
         limit = [
-            {{ policy = 'api', name = 'closed', match.path = '/closed', limit = 0, window = '1h' }},
-            {{ policy = 'api', name = 'keyed', match.path = '/keyed', key = ['header.x-api-key'], required = true, limit = 9, window = '1h' }},
+            {{ name = 'closed', match.path = '/closed', limit = 0, window = '1h' }},
+            {{ name = 'keyed', match.path = '/keyed', key = ['header.x-api-key'], required = true, limit = 9, window = '1h' }},
         ]"
     )
 }

@@ -156,18 +156,10 @@ fn secured(recipe: Recipe, token: &str) -> Setup {
     let setup = recipe.setup();
     let setup = match recipe {
         Recipe::Nginx | Recipe::Nginx429 => setup
-            .replace("http://tollgate", "https://tollgate")
+            .replace("http://tollgate/", "https://tollgate/")
             .insert_before("proxy_connect_timeout", &block(0)),
         Recipe::Caddy | Recipe::OldestCaddy => {
-            let transport = match recipe {
-                Recipe::Caddy => block(0),
-                Recipe::Nginx
-                | Recipe::Nginx429
-                | Recipe::OldestCaddy
-                | Recipe::Traefik
-                | Recipe::Haproxy
-                | Recipe::Envoy => block(0).replace("tls_trust_pool file", "tls_trusted_ca_certs"),
-            };
+            let transport = block(usize::from(recipe == Recipe::OldestCaddy));
             setup
                 .insert_before("health_uri", "header_up Tollgate-Token TOKEN")
                 .insert_before("dial_timeout", &transport)

@@ -170,12 +170,10 @@ fn the_recipe_opens_no_protected_page_and_drops_no_header() {
 fn a_plain_proxy_pass_to_a_node_lets_no_visitor_make_a_change() {
     let (host, service) = (Host::new(), Service::start());
     let _node = host.start("--policies policies.toml");
-    let setup = nginx("")
-        .replace("forward-auth/api", "forward-auth/default")
-        .insert_before(
-            "location @tollgate_open",
-            "location /v1 { auth_request off; proxy_pass http://127.0.0.1:7600; }",
-        );
+    let setup = nginx("").insert_before(
+        "location @tollgate_open",
+        "location /v1 { auth_request off; proxy_pass http://127.0.0.1:7600; }",
+    );
     let proxy = Proxy::start(setup, host.http, service.address, Timeouts::Long);
     let json = ["Content-Type: application/json"];
     let response = proxy
@@ -205,7 +203,7 @@ fn a_front_server_passes_on_the_true_address_and_long_headers() {
 fn neither_long_headers_nor_a_sites_retries_make_nginx_fail_open() {
     let mut limits = String::new();
     for number in 0..50 {
-        let limit = "policy = 'api'\nmatch = { path = '/wide' }\nlimit = 1000000\nwindow = '1h'";
+        let limit = "match = { path = '/wide' }\nlimit = 1000000\nwindow = '1h'";
         writeln!(limits, "[[limit]]\nname = '{number:0>60}'\n{limit}").unwrap();
     }
     let settings = "proxy_next_upstream error http_403;
@@ -240,7 +238,7 @@ fn the_wiring_test_names_each_mistake() {
         ENVOY_CHECK,
         &ENVOY_CHECK.replace("tollgate", "envoy.filters.http.ext_authz"),
     );
-    let unknown_policy = nginx("").replace("forward-auth/api", "forward-auth/apy");
+    let unknown_policy = nginx("").replace("forward-auth/default", "forward-auth/apy");
     for (setup, path, diagnosis) in [
         (unchecked, "/site/page", "no check"),
         (

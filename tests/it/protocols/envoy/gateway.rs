@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use crate::{
     harness::{DevNode, Node, until},
     programs::program,
-    protocols::envoy::PATIENCE,
+    protocols::envoy::{PATIENCE, TOKEN},
 };
 
 const GUIDE: &str = include_str!("../../../../docs/guide/migrate.md");
@@ -58,11 +58,18 @@ impl Recipe {
         self
     }
 
-    /// Takes the filter and the actions from the `EnvoyFilter` resource.
+    /// Applies each patch of the `EnvoyFilter` resource.
     pub(crate) fn with_istio_patches(mut self) -> Self {
-        let resource: Value = serde_saphyr::from_str(ISTIO).unwrap();
-        let [filter, host] =
-            [0, 1].map(|index| &resource["spec"]["configPatches"][index]["patch"]["value"]);
+        let mut resource: Value = serde_saphyr::from_str(&ISTIO.replace("TOKEN", TOKEN)).unwrap();
+        let patches: [Value; 4] =
+            serde_json::from_value(resource["spec"]["configPatches"].take()).unwrap();
+        let [filter, host, cluster, manager] = patches.each_ref().map(|it| &it["patch"]["value"]);
+        for (name, value) in cluster.as_object().unwrap() {
+            self.cluster()[name] = value.clone();
+        }
+        for (name, value) in manager["typed_config"].as_object().unwrap() {
+            self.manager()[name] = value.clone();
+        }
         self.manager()["http_filters"][0] = filter.clone();
         self.manager()["route_config"]["virtual_hosts"][0]["rate_limits"] =
             host["rate_limits"].clone();
