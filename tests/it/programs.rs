@@ -15,6 +15,7 @@ mod proxy_pass;
 mod redis;
 mod security_guide;
 mod stored_data;
+mod systemd;
 mod tls;
 mod token_files;
 mod top;
