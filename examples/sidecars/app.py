@@ -6,6 +6,8 @@ from typing import Any
 from fastapi import FastAPI, HTTPException
 from tollgate_ratelimit.asgi import TollgateMiddleware
 
+# Its address in compose.yml.
+BALANCER = "10.76.0.2"
 # Stands in for your database of API keys.
 CUSTOMERS = {b"key-of-acme": {"customer": "acme", "plan": "free"}, b"key-of-globex": {"customer": "globex", "plan": "pro"}}
 
@@ -15,7 +17,7 @@ def identify(scope: Mapping[str, Any]) -> dict[str, str]:
 
 
 app = FastAPI()
-app.add_middleware(TollgateMiddleware, attributes=identify)
+app.add_middleware(TollgateMiddleware, attributes=identify, trusted_proxies=[BALANCER])
 
 
 @app.get("/")

@@ -1,4 +1,4 @@
-# Three replicas of a service, each with a sidecar node. See README.md.
+# Three replicas of a service behind a balancer, each with a sidecar node. See README.md.
 #
 # A node and its service share no network namespace, because it would vanish with the container that
 # owns it. Either can be killed or restarted alone.
@@ -7,6 +7,8 @@ x-hardened: &hardened
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+
+x-healthy: &healthy {condition: service_healthy}
 
 x-keygen: &keygen
   <<: *hardened
@@ -39,6 +41,10 @@ x-service: &service
   user: "65532:65532"
   volumes: [*token]
   command: [python, -m, uvicorn, "app:app", --host=0.0.0.0, --port=8080]
+  healthcheck:
+    test: [CMD, python, -S, -c, "import socket; socket.create_connection(('127.0.0.1', 8080))"]
+    interval: 3s
+    start_period: 2m
   restart: unless-stopped
   depends_on:
     token: {condition: service_completed_successfully}
@@ -55,35 +61,53 @@ services:
     command: [keygen, --keep, --out=/run/tollgate/token]
     volumes: ["token:/run/tollgate"]
 
+  balancer:
+    <<: *hardened
+    image: ${BALANCER_IMAGE:-haproxy:3.4-alpine}
+    user: "65532:65532"
+    command: [haproxy, -db, -f, /etc/haproxy.cfg]
+    volumes: ["./haproxy.cfg:/etc/haproxy.cfg:ro"]
+    # app.py trusts only this address to name a visitor.
+    networks: {default: {ipv4_address: 10.76.0.2}}
+    ports: ["127.0.0.1:8081:8080"]
+    restart: unless-stopped
+    depends_on:
+      {node1: *healthy, node2: *healthy, node3: *healthy, service1: *healthy, service2: *healthy, service3: *healthy}
+
   node1:
     <<: *node
     environment: {TOLLGATE_NODE_ID: node1}
     volumes: [*config, *secret, *token, "node1:/var/lib/tollgate"]
+    ports: ["127.0.0.1:7621:7600"]
 
   service1:
     <<: *service
     environment: {TOLLGATE_URL: "http://node1:7600,http://node2:7600,http://node3:7600", TOLLGATE_TOKEN_FILE: /run/service/token}
-    ports: ["127.0.0.1:8081:8080"]
 
   node2:
     <<: *node
     environment: {TOLLGATE_NODE_ID: node2}
     volumes: [*config, *secret, *token, "node2:/var/lib/tollgate"]
+    ports: ["127.0.0.1:7622:7600"]
 
   service2:
     <<: *service
     environment: {TOLLGATE_URL: "http://node2:7600,http://node3:7600,http://node1:7600", TOLLGATE_TOKEN_FILE: /run/service/token}
-    ports: ["127.0.0.1:8082:8080"]
 
   node3:
     <<: *node
     environment: {TOLLGATE_NODE_ID: node3}
     volumes: [*config, *secret, *token, "node3:/var/lib/tollgate"]
+    ports: ["127.0.0.1:7623:7600"]
 
   service3:
     <<: *service
     environment: {TOLLGATE_URL: "http://node3:7600,http://node1:7600,http://node2:7600", TOLLGATE_TOKEN_FILE: /run/service/token}
-    ports: ["127.0.0.1:8083:8080"]
+
+networks:
+  default:
+    # Docker assigns addresses only from the upper half, so the balancer's stays free.
+    ipam: {config: [{subnet: 10.76.0.0/24, ip_range: 10.76.0.128/25, gateway: 10.76.0.1}]}
 
 volumes:
   secret:

@@ -1,6 +1,6 @@
 """Runs the commands of examples/sidecars/README.md. It needs Docker, PyPI and the program that `cargo test` builds.
 
-So that no image is pulled, the service's base image holds this host's Python.
+So that no image is pulled, one image with this host's Python and HAProxy is the base of the service and the balancer.
 """
 
 import json
@@ -11,28 +11,35 @@ import subprocess
 import sys
 import tempfile
 import unittest
-from contextlib import closing
+from contextlib import chdir, closing
 from http.client import HTTPConnection
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-EXAMPLE = ROOT / "examples/sidecars"
+EXAMPLE = "examples/sidecars"
 BINARY = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"), "debug/tollgate")
 NAME = f"tollgate-sidecars-{os.getpid()}"
-ENVIRONMENT = os.environ | {"TOLLGATE_IMAGE": NAME, "COMPOSE_PROJECT_NAME": NAME, "COMPOSE_FILE": "compose.yml"}
+BASE = f"{NAME}-base"
+ENVIRONMENT = os.environ | {
+    "TOLLGATE_IMAGE": NAME,
+    "BALANCER_IMAGE": BASE,
+    "COMPOSE_PROJECT_NAME": NAME,
+    "COMPOSE_FILE": "compose.yml",
+}
+SITE_PORT = 8081
+NODE_PORTS = (7621, 7622, 7623)
 
 
 def shell(script: str) -> str:
-    command = ["bash", "-e", "-c", script]
-    return subprocess.check_output(command, cwd=EXAMPLE, env=ENVIRONMENT, text=True, timeout=600)
+    return subprocess.check_output(["bash", "-e", "-c", script], env=ENVIRONMENT, text=True, timeout=600)
 
 
-def build_python_image(stage: Path) -> None:
+def build_base_image(stage: Path) -> None:
     prefix, python = Path(sys.base_prefix), Path(sys.executable).resolve()
     library = Path(os.__file__).parent
     ignored = shutil.ignore_patterns("site-packages", "dist-packages", "test", "__pycache__", "config-*", "EXTERNALLY-*")
     shutil.copytree(library, stage / library.relative_to("/"), ignore=ignored, ignore_dangling_symlinks=True)
-    programs = [python, Path("/bin/sh"), Path("/bin/cat")]
+    programs = [python, Path("/bin/sh"), Path("/bin/cat"), Path("/usr/sbin/haproxy")]
     pip = [sys.executable, "-m", "pip", "--quiet"]
     subprocess.run([*pip, "download", "--dest", stage / "wheels", "fastapi", "uvicorn", "hatchling"], check=True)
     subprocess.run([*pip, "install", "--root-user-action=ignore", "--target", stage / "pip", "pip"], check=True)
@@ -46,39 +53,76 @@ def build_python_image(stage: Path) -> None:
         shutil.copy(file, stage / file.relative_to("/"))
     (stage / "bin/python").symlink_to(python)
     (stage / "tmp").mkdir()
-    variables = f"PATH=/bin PYTHONHOME={prefix} PYTHONPATH=/pip PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels"
-    shell(f"chmod -R a+rX {stage}; tar -C {stage} -c . | docker import --change 'ENV {variables}' - {NAME}-python")
+    variables = f"PATH=/bin:/usr/sbin PYTHONHOME={prefix} PYTHONPATH=/pip PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels"
+    shell(f"chmod -R a+rX {stage}; tar -C {stage} -c . | docker import --change 'ENV {variables}' - {BASE}")
 
 
-def status(port: int, method: str, path: str) -> int:
+def status(port: int, method: str, path: str, headers: dict[str, str]) -> int:
     with closing(HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
-        connection.request(method, path, headers={"x-api-key": "key-of-globex"})
+        connection.request(method, path, headers=headers)
         return connection.getresponse().status
 
 
+def node_containers() -> str:
+    return shell("docker-compose ps -q node1 node2 node3")
+
+
 class Sidecars(unittest.TestCase):
+    def setUp(self) -> None:
+        # The README edits its folder.
+        root = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        for folder in (EXAMPLE, "clients/python"):
+            shutil.copytree(ROOT / folder, root / folder, ignore=shutil.ignore_patterns(".*", "__pycache__"))
+        self.enterContext(chdir(root / EXAMPLE))
+        self.addCleanup(shell, f"docker rmi --force {NAME} {BASE} tollgate-sidecars-service")
+        self.addCleanup(shell, "docker-compose down --volumes --timeout 0")
+        shell(f"{ROOT}/docker/pack {ROOT}/docker/Dockerfile {BINARY} {NAME}")
+        build_base_image(Path(self.enterContext(tempfile.TemporaryDirectory())))
+
     def assert_used(self, expected: int) -> None:
         shown = shell("docker-compose exec -T node3 /tollgate keys show --json --limit monthly customer=acme plan=free")
         self.assertEqual(json.loads(shown)["used"], expected)
 
     def test_the_readme(self) -> None:
-        readme = (EXAMPLE / "README.md").read_text()
-        start, shared, refunded, guessed, killed, upgrade = re.findall(r"```sh\n(.*?)```", readme, re.DOTALL)
-        self.addCleanup(shell, f"docker rmi --force {NAME} {NAME}-python tollgate-sidecars-service")
-        self.addCleanup(shell, "docker-compose down --volumes --timeout 0")
-        shell(f"{ROOT}/docker/pack {ROOT}/docker/Dockerfile {BINARY} {NAME}")
-        build_python_image(Path(self.enterContext(tempfile.TemporaryDirectory())))
-        shell(start.replace("docker build", f"docker build --build-arg PYTHON={NAME}-python"))
+        blocks = re.findall(r"```sh\n(.*?)```", Path("README.md").read_text(), re.DOTALL)
+        start, shared, refunded, guessed, killed, token, preview, apply, upgrade = blocks
+        shell(start.replace("docker build", f"docker build --build-arg PYTHON={BASE}"))
 
         self.assertEqual(shell(shared).split(), ["200"] * 10 + ["429"] * 2)
+        self.assertEqual(status(SITE_PORT, "GET", "/", {"x-forwarded-for": "203.0.113.7"}), 429)
+        # The visitor is the host, at the network's gateway, and not the balancer.
+        shown = shell("docker-compose exec -T node1 /tollgate keys show --json --limit anonymous ip=10.76.0.1")
+        self.assertEqual(json.loads(shown)["used"], 10)
         self.assertTrue(shell(refunded).startswith("500 500 200 "))
         self.assert_used(1)
         self.assertEqual(shell(guessed).split(), ["401"] * 5 + ["429"] * 2)
-        self.assertEqual(shell(killed).split()[0], "429")
+        self.assertEqual(shell(killed).split()[:3], ["429"] * 3)
+
+        operator = {"authorization": f"Bearer {shell(token).strip()}"}
+        self.assertEqual([status(port, "GET", "/", {}) for port in NODE_PORTS], [200] * 3)
+        self.assertEqual([status(NODE_PORTS[0], "GET", "/v1/cluster", headers) for headers in ({}, operator)], [401, 200])
+
+        self.assertIn("default/anonymous: 10 to 30, counts kept", shell(preview))
+        shell("docker-compose exec -T node1 /tollgate status --expect /etc/tollgate/policies.toml")
+        shell(apply)
+        self.assertEqual(status(SITE_PORT, "GET", "/", {}), 200)
+
+        self.assert_a_mistake_stops_no_node(upgrade)
+        before = node_containers()
         shell(upgrade.replace("|| break", "|| exit 1"))
+        self.assertFalse(set(before.split()) & set(node_containers().split()))
         self.assert_used(1)
-        for port in (8081, 8082, 8083):
-            self.assertEqual((status(port, "POST", "/login"), status(port, "GET", "/")), (429, 200))
+        customer = {"x-api-key": "key-of-globex"}
+        for method, path, expected in (("POST", "/login", 429), ("GET", "/", 200)):
+            self.assertEqual([status(SITE_PORT, method, path, customer) for _replica in range(3)], [expected] * 3)
 
         mounts = shell("docker inspect --format '{{range .Mounts}}{{.Name}} {{end}}' $(docker-compose ps -q service1)")
         self.assertEqual(mounts.split(), [f"{NAME}_token"])
+
+    def assert_a_mistake_stops_no_node(self, upgrade: str) -> None:
+        config = Path("config/node.toml")
+        text, before = config.read_text(), node_containers()
+        config.write_text(text.replace("min_members", "min_member"))
+        self.assertIn("min_member", shell(f"exec 2>&1; set +e; {upgrade}true"))
+        self.assertEqual(node_containers(), before)
+        config.write_text(text)
