@@ -5,6 +5,7 @@ mod description;
 mod limiter;
 mod permit;
 mod service;
+mod upload;
 
 use std::{borrow::Cow, fmt, net::IpAddr, sync::Arc};
 
@@ -51,6 +52,8 @@ const MAX_TRUSTED_PROXIES: usize = 256;
 ///   `TraceLayer` and `CompressionLayer` in the same `ServiceBuilder` do not.
 /// - Put a timeout inside this layer, or the requests that it ends get no refund. A response waits at most 500 ms for
 ///   the report of its status, which then continues in the background.
+/// - A timeout after a slow upload stays charged, and so does an error of the inner service, which may be a timeout. The
+///   layer can measure only axum's `Body`, so convert any other request body outside it.
 /// - **Serve the router with its connection info**, as above. Otherwise a request counts by its last forwarded address,
 ///   limits by `ip` skip a request without one, and the layer logs an error. To test a router without a socket, add
 ///   axum's layer `MockConnectInfo` after this one.

@@ -4,6 +4,7 @@ pub(crate) mod failures;
 mod inner;
 mod leases;
 mod overload;
+mod uploads;
 mod waiting;
 
 use std::sync::atomic::AtomicUsize;

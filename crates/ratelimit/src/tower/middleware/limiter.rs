@@ -26,6 +26,7 @@ use tracing::error;
 use super::{
     RequestDecision,
     description::{self, Fields},
+    upload::Upload,
 };
 use crate::{
     Check, CheckError, Client, Fault, FaultKind, Pairs, Receipt, Rejection, Subject,
@@ -100,6 +101,7 @@ struct Telemetry {
     lost_responses: CountedWarning,
     lost_refunds: CountedWarning,
     forfeited_refunds: CountedWarning,
+    slow_uploads: CountedWarning,
     no_peer: Once,
 }
 
@@ -119,6 +121,9 @@ impl Limiter {
             forfeited_refunds: CountedWarning::new(
                 "requests were dropped before their response, and get no refund; \
                  time handlers out inside this layer, and before a proxy gives up",
+            ),
+            slow_uploads: CountedWarning::new(
+                "requests timed out after a slow upload, and get no refund",
             ),
             no_peer: Once::new(),
         };
@@ -236,13 +241,20 @@ impl Limiter {
     }
 
     /// Starts the refund that `decision` asks for after this status, if any. Dropping the future does not cancel it.
+    ///
+    /// Pass the request's `upload` if the outcome may be a timeout. A slow one keeps the charge.
     pub(super) fn refund(
         self: &Arc<Self>,
         decision: &RequestDecision,
         status: StatusCode,
         redirect: Option<&str>,
+        upload: Option<&Upload>,
     ) -> Option<impl Future + use<>> {
         let (receipt, limits) = decision.refund_after(status, redirect)?;
+        if upload.is_some_and(Upload::is_slow) {
+            self.telemetry.slow_uploads.count(None);
+            return None;
+        }
         let limiter = Arc::clone(self);
         let refunding = tokio::spawn(async move {
             let error = match limiter

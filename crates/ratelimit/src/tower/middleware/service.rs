@@ -13,8 +13,9 @@ use tower_service::Service;
 
 use super::{
     RateLimitLayer, RequestDecision,
-    limiter::{Checked, Limiter},
+    limiter::{Checked, DescribedRequest, Limiter},
     permit::{hold_during, offer_for_upgrade},
+    upload::Upload,
 };
 use crate::Answer;
 
@@ -48,7 +49,7 @@ where
         let mut ready = mem::replace(&mut self.inner, clone);
         let limiter = Arc::clone(&self.layer.0);
         Box::pin(async move {
-            let (mut head, body) = request.into_parts();
+            let (mut head, mut body) = request.into_parts();
             let callbacks = &limiter.callbacks;
             if CheckedBy::has(&head, &limiter)
                 || callbacks.skip.as_ref().is_some_and(|skip| skip(&head))
@@ -84,33 +85,52 @@ where
             }
             head.extensions.insert(decision.clone());
             CheckedBy::add(&mut head, &limiter);
+            let upload = match decision.is_refundable() {
+                true => Upload::meter(&mut body),
+                false => None,
+            };
             let result = ready.call(Request::from_parts(head, body)).await;
             unanswered.disarm();
-            let mut response = result.inspect_err(|_| refund_failure(&limiter, &decision))?;
+            // The error may be that of tower's `Timeout`.
+            let mut response =
+                result.inspect_err(|_| refund_failure(&limiter, &decision, upload.as_ref()))?;
             add_headers(&mut response, &decision.headers, decision.remaining());
-            let status = response.status();
-            if decision.counts(status) {
-                Arc::clone(&limiter)
-                    .report_response(described, status.as_u16())
-                    .await;
-            }
             let redirect = decision.free_redirect(&response);
-            if decision.counts_failures
-                && redirect.is_none()
-                && !limiter.failure_statuses.is_empty()
-                && let Some(receipt) = decision.receipt.clone()
-            {
-                Arc::clone(&limiter).report(receipt, status.as_u16()).await;
-            }
-            // A receipt has one use, so the outcome of a login goes first. A free redirect has none.
-            if let Some(refunding) = limiter.refund(&decision, status, redirect.as_deref()) {
-                refunding.await;
-            }
+            let status = response.status();
+            correct(&limiter, &decision, described, status, redirect, upload).await;
             if let Some(permit) = permit {
                 hold_during(permit, &mut response);
             }
             Ok(response)
         })
+    }
+}
+
+/// Sends the reports and the refund that a response calls for.
+async fn correct(
+    limiter: &Arc<Limiter>,
+    decision: &RequestDecision,
+    described: DescribedRequest,
+    status: StatusCode,
+    redirect: Option<String>,
+    upload: Option<Upload>,
+) {
+    if decision.counts(status) {
+        Arc::clone(limiter)
+            .report_response(described, status.as_u16())
+            .await;
+    }
+    if decision.counts_failures
+        && redirect.is_none()
+        && !limiter.failure_statuses.is_empty()
+        && let Some(receipt) = decision.receipt.clone()
+    {
+        Arc::clone(limiter).report(receipt, status.as_u16()).await;
+    }
+    // A receipt has one use, so the outcome of a login goes first. A free redirect has none.
+    let upload = upload.as_ref().filter(|_| is_timeout(status));
+    if let Some(refunding) = limiter.refund(decision, status, redirect.as_deref(), upload) {
+        refunding.await;
     }
 }
 
@@ -174,14 +194,18 @@ impl Drop for Unanswered<'_> {
             return;
         }
         match std::thread::panicking() {
-            true => refund_failure(self.limiter, decision),
+            true => refund_failure(self.limiter, decision, None),
             false => self.limiter.forfeit_refund(decision),
         }
     }
 }
 
-fn refund_failure(limiter: &Arc<Limiter>, decision: &RequestDecision) {
-    drop(limiter.refund(decision, StatusCode::INTERNAL_SERVER_ERROR, None));
+fn refund_failure(limiter: &Arc<Limiter>, decision: &RequestDecision, upload: Option<&Upload>) {
+    drop(limiter.refund(decision, StatusCode::INTERNAL_SERVER_ERROR, None, upload));
+}
+
+fn is_timeout(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 408 | 503 | 504)
 }
 
 fn refuse(limiter: &Limiter, request: &Parts, decision: &RequestDecision) -> Response<Bytes> {
