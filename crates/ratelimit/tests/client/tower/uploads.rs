@@ -115,13 +115,13 @@ fn a_slow_upload_earns_no_refund() {
     let refunded = Arc::new(watch::Sender::new(Vec::new()));
     let network = Runtime::new().unwrap();
     let layer = network.block_on(layer(refunding_node(Arc::clone(&refunded))));
+    // The cases move their runtime's clock, which would make the connection time out.
+    let application = Builder::new_current_thread().enable_all().build().unwrap();
     let mut expected = Vec::new();
     for (number, case) in cases["uploads"].as_array().unwrap().iter().enumerate() {
         let mut request = http::Request::new(body_of(case));
         request.extensions_mut().insert(case.clone());
-        // A case moves its runtime's clock, which would make the connection time out.
-        let application = Builder::new_current_thread().enable_all().build();
-        application.unwrap().block_on(async {
+        application.block_on(async {
             drop(layer.layer(Handler).call(request).await);
             if case["is_refunded"] == true {
                 expected.push(number);
@@ -132,5 +132,5 @@ fn a_slow_upload_earns_no_refund() {
         });
     }
     assert_eq!(*refunded.borrow(), expected);
-    network.block_on(until_logged(&["slow upload", "no refund"]));
+    application.block_on(until_logged(&["slow upload", "no refund"]));
 }
