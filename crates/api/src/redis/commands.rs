@@ -133,7 +133,7 @@ pub(super) fn command<'r>(
     let names = match arguments {
         [] => arguments,
         [word, names @ ..] if is(word, "info") => names,
-        [word] if is(word, "count") => return Ok(replies.integer(COMMANDS.len() as u64)),
+        [word] if is(word, "count") => return Ok(replies.integer(COMMANDS.len())),
         [word, ..] if is(word, "docs") => return Ok(replies.map(version, 0)),
         [word, ..] => return Err(CommandError::UnknownSubcommand(Quoted::new(word))),
     };

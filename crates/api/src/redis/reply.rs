@@ -30,8 +30,9 @@ impl Replies {
         self.line(b'-', &error.to_string())
     }
 
-    pub(super) fn integer(&mut self, number: impl Into<i128>) -> &mut Self {
-        self.line(b':', number.into().format_into(&mut NumBuffer::new()))
+    pub(super) fn integer(&mut self, number: impl TryInto<i64>) -> &mut Self {
+        let number = number.try_into().unwrap_or(i64::MAX);
+        self.line(b':', number.format_into(&mut NumBuffer::new()))
     }
 
     pub(super) fn bulk(&mut self, bytes: &[u8]) -> &mut Self {

@@ -4,7 +4,7 @@
 
 mod chart;
 
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::{LimitReport, PeakReport, PolicyReport, Report, TENANT_HEADINGS};
 use crate::format::{format_duration, grouped, per_period, percent, printable, requests};
@@ -25,7 +25,7 @@ impl Report {
                     meta name="viewport" content="width=device-width, initial-scale=1";
                     meta name="color-scheme" content="light dark";
                     title { "Backtest report" }
-                    style { (PreEscaped(STYLE)) }
+                    style { (Html::from_already_escaped_const(STYLE)) }
                 }
                 body {
                     h1 { "Backtest report" }
@@ -41,7 +41,7 @@ impl Report {
         .into_string()
     }
 
-    fn log_and_notes(&self) -> Markup {
+    fn log_and_notes(&self) -> Html {
         let log = &self.log;
         html! {
             p.muted { (requests(log.requests)) " from " (log.from) " to " (log.to) " (" (log.form) ")" }
@@ -53,7 +53,7 @@ impl Report {
         }
     }
 
-    fn table(&self) -> Markup {
+    fn table(&self) -> Html {
         let has_shadow = self.has_shadow();
         html! {
             table.limits {
@@ -85,7 +85,7 @@ impl Report {
 }
 
 impl LimitReport {
-    fn section(&self, policy: &PolicyReport, has_costs: bool) -> Markup {
+    fn section(&self, policy: &PolicyReport, has_costs: bool) -> Html {
         html! {
             section {
                 h2 { (policy.name) "/" (self.name) }
@@ -111,7 +111,7 @@ impl LimitReport {
         }
     }
 
-    fn size_table(&self) -> Markup {
+    fn size_table(&self) -> Html {
         html! {
             table.sizes {
                 tr { @for heading in self.size_headings() { th.n { (heading) } } }
@@ -122,7 +122,7 @@ impl LimitReport {
         }
     }
 
-    fn tenant_table(&self) -> Markup {
+    fn tenant_table(&self) -> Html {
         let [first, labels @ ..] = TENANT_HEADINGS;
         html! {
             @if !self.tenants.is_empty() {
@@ -139,7 +139,7 @@ impl LimitReport {
         }
     }
 
-    fn refused_keys(&self) -> Markup {
+    fn refused_keys(&self) -> Html {
         let asked_for = self.asked_for();
         html! {
             @if !self.most_refused.is_empty() {
@@ -161,7 +161,7 @@ impl LimitReport {
 }
 
 impl PeakReport {
-    fn section(&self, has_costs: bool) -> Markup {
+    fn section(&self, has_costs: bool) -> Html {
         let unit = if has_costs { "units" } else { "requests" };
         let axis = format!("a key's peak, in {unit} {}", per_period(self.period));
         html! {
@@ -182,12 +182,12 @@ impl PeakReport {
 }
 
 /// A cell of the table of limits. A narrow screen hides the headings, and shows `label` above the number.
-fn number(label: &str, text: &str) -> Markup {
+fn number(label: &str, text: &str) -> Html {
     html! { td.n data-label=(label) { (text) } }
 }
 
 /// Keeps a line from breaking inside a number of the sentence, such as `10 000` or `4.56 %`.
-fn unbroken(sentence: &str) -> Markup {
+fn unbroken(sentence: &str) -> Html {
     let is_in_number = |word: &str| word.starts_with(|it: char| it.is_ascii_digit() || it == '%');
     let words: Vec<_> = sentence.split(' ').collect();
     let runs = words.chunk_by(|one, next| {

@@ -4,7 +4,7 @@
 //! ones pixels. Both are integers in hundredths, so a report has the same bytes on every platform. A narrow screen hides
 //! the labels of the class `minor`.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use tollgate_limit::Nanos;
 
 use crate::{
@@ -38,7 +38,7 @@ const TICK_SECONDS: [u64; 18] = [
 const SECOND: u64 = 1_000_000_000;
 
 /// Admitted and refused requests over time, as stacked bars.
-pub(super) fn timeline(timeline: &Timeline) -> Markup {
+pub(super) fn timeline(timeline: &Timeline) -> Html {
     let steps = timeline.steps();
     let all = |step: &Step| step.admitted.saturating_add(step.refused);
     let max = round_up(steps.iter().map(all).max().unwrap_or(0));
@@ -79,7 +79,7 @@ pub(super) fn timeline(timeline: &Timeline) -> Markup {
 }
 
 /// Labels at round times from `start` to `end`, in Unix seconds. The date is shown where it changes.
-fn time_axis(start: u64, end: u64) -> Markup {
+fn time_axis(start: u64, end: u64) -> Html {
     let span = end.saturating_sub(start);
     let round = TICK_SECONDS.into_iter().find(|it| span / it < MAX_TICKS);
     let distance = round.unwrap_or_else(|| (span / 86_400).div_ceil(MAX_TICKS - 1) * 86_400);
@@ -105,7 +105,7 @@ fn time_axis(start: u64, end: u64) -> Markup {
 }
 
 /// The histogram of peaks, with a line at `limit`. Heights are logarithmic, so that a single key is visible.
-pub(super) fn peaks(histogram: &[Bucket], limit: Option<u64>, axis: &str) -> Markup {
+pub(super) fn peaks(histogram: &[Bucket], limit: Option<u64>, axis: &str) -> Html {
     let max = histogram.iter().map(|it| logarithm(it.keys)).max();
     let count = histogram.len() as u64;
     let is_above = |bucket: &Bucket| limit.is_some_and(|limit| bucket.low > limit);
@@ -150,7 +150,7 @@ pub(super) fn peaks(histogram: &[Bucket], limit: Option<u64>, axis: &str) -> Mar
     )
 }
 
-fn chart(label: &str, content: Markup) -> Markup {
+fn chart(label: &str, content: Html) -> Html {
     html! {
         svg height=(HEIGHT) role="img" aria-label=(label) {
             line x1="0" x2="100%" y1=(BASELINE) y2=(BASELINE) {}
@@ -160,7 +160,7 @@ fn chart(label: &str, content: Markup) -> Markup {
 }
 
 /// The bar in column `column` of `columns`, between two heights. It is at least one pixel high.
-fn bar(class: &str, (column, columns): (u64, u64), bottom: u64, top: u64) -> Markup {
+fn bar(class: &str, (column, columns): (u64, u64), bottom: u64, top: u64) -> Html {
     let [left, right] = [column, column + 1].map(|it| proportion(it, columns, PLOT_WIDTH));
     // Leave a tenth of the column as a gap.
     let margin = (right - left) / 20;
