@@ -299,6 +299,32 @@ proptest! {
     }
 
     #[test]
+    fn handoffs_keep_no_unit_more_than_a_slice_too_long(
+        limit in any_limit(),
+        slices in 2..=MAX_SLICES,
+        mut actions in actions(true),
+    ) {
+        for (_, action) in &mut actions {
+            if matches!(action, Action::FailOver) {
+                *action = Action::HandOff { ahead: 0 };
+            }
+        }
+        let slice = WINDOW.div_ceil(slices.into());
+        stays_within(rule(limit, 60, slices), slice * (u64::from(slices) + 1), actions)?;
+    }
+
+    /// A refund in a series of its own overlaps two slices of the next store, and takes from the older one.
+    #[test]
+    fn failovers_keep_no_unit_more_than_two_slices_too_long(
+        limit in any_limit(),
+        slices in 2..=MAX_SLICES,
+        actions in actions(true),
+    ) {
+        let slice = WINDOW.div_ceil(slices.into());
+        stays_within(rule(limit, 60, slices), slice * (u64::from(slices) + 2), actions)?;
+    }
+
+    #[test]
     fn handoffs_and_failovers_keep_a_log_exact(limit in any_limit(), actions in actions(true)) {
         stays_within(log(limit), WINDOW, actions)?;
     }
