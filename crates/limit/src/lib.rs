@@ -83,7 +83,8 @@ pub use self::{
     policy::{
         ChargedAt, CheckError, DEFAULT_POLICY, DEFAULT_SLICES, Limit, LimitDescription,
         MAX_LIMITS_PER_POLICY, MatchReport, MiscasedTier, Mismatch, MismatchCause, Pattern,
-        Policies, Policy, PolicyError, RecentAddresses, SkipCause, Tally, moved_templates,
+        Policies, Policy, PolicyError, RECIPE_POLICY, RecentAddresses, SkipCause, Tally,
+        loses_route_parameter, moved_templates,
         overrides::{
             MAX_OVERRIDES, Override, OverrideAttribute, OverrideChange, OverrideError, OverrideId,
             OverrideIndex, OverrideSpec,

@@ -42,10 +42,14 @@ pub use self::{
     matcher::{Mismatch, MismatchCause},
     networks::{NetworkList, PRIVATE_NETWORKS, is_private, overlap, parse_network},
     pattern::Pattern,
-    route::{moved_templates, route_parameters, supplies as template_supplies},
+    route::{
+        loses_route_parameter, moved_templates, route_parameters, supplies as template_supplies,
+    },
     skip_cause::SkipCause,
     tally::Tally,
-    validation::{DEFAULT_POLICY, DEFAULT_SLICES, MAX_LIMITS_PER_POLICY, PolicyError},
+    validation::{
+        DEFAULT_POLICY, DEFAULT_SLICES, MAX_LIMITS_PER_POLICY, PolicyError, RECIPE_POLICY,
+    },
 };
 use crate::{
     Fingerprint,

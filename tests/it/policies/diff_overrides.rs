@@ -9,6 +9,10 @@ use crate::harness::{Host, assert_exit};
 const FOLD: &str = "[[policy]]\nname = 'POLICY'\nattributes.ignore_case = ['api_key', 'user']";
 const BY_ROUTE: &str = "key = ['route']\nmatch.route = ['/reports/{id}']";
 const BY_ID: &str = "key = ['route.id']\nmatch.route = ['/reports/{id}']";
+const BY_ID_OR_USER: &str =
+    "key = [['route.id', 'user']]\nmatch.route = ['/reports/*', '/teams/{id}']";
+const BY_REPORT_OR_USER: &str =
+    "key = [['route.id', 'user']]\nmatch.route = ['/reports/*', '/reports/{id}', '/teams/{id}']";
 
 /// An edit, and a caller that an override or a block refuses before it.
 struct Case {
@@ -65,6 +69,9 @@ const CASES: &[Case] = &[
     case(BY_ROUTE, ("}']", "}', '/reports/*']"), ROUTE, false),
     case(BY_ID, ("{id}", "{id:int}"), ("route.id", "042"), true),
     case(BY_ID, ("['/r", "['/users/{id}', '/r"), ("route.id", "042"), false),
+    case(BY_ID_OR_USER, ("'/teams", "'/reports/{id}', '/teams"), ("user", "Bob"), true),
+    case(BY_ID_OR_USER, ("'/teams", "'/users/{id}', '/teams"), ("user", "Bob"), false),
+    case(BY_REPORT_OR_USER, ("'/reports/{id}', ", ""), ("route.id", "042"), true),
 ];
 
 /// One policy for each case. The windows are short, so that no lost count fails the command.

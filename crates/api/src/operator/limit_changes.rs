@@ -9,7 +9,8 @@ use std::{
 
 use serde::{Deserialize, Serialize, Serializer};
 use tollgate_limit::{
-    Algorithm, Alignment, HASHED_SETTING, Limit, Nanos, Policies, moved_templates,
+    Algorithm, Alignment, HASHED_SETTING, Limit, Nanos, Policies, loses_route_parameter,
+    moved_templates,
 };
 use utoipa::ToSchema;
 
@@ -222,6 +223,24 @@ impl LimitOutline {
         moved_templates(attribute, self.templates(), new.templates())
     }
 
+    /// The alternatives of a key's part that some path counts by now, and no longer under the templates of `new`.
+    fn abandoned_alternatives<'a>(
+        &self,
+        part: &'a [KeyAttribute],
+        new: &Self,
+    ) -> Vec<&'a KeyAttribute> {
+        let (old, new) = (self.templates(), new.templates());
+        let mut is_overtaken = false;
+        let mut abandoned = Vec::new();
+        for attribute in part.iter().filter(|_| part.len() > 1) {
+            if is_overtaken || loses_route_parameter(&attribute.name, old, new) {
+                abandoned.push(attribute);
+            }
+            is_overtaken |= loses_route_parameter(&attribute.name, new, old);
+        }
+        abandoned
+    }
+
     fn changed_settings(&self, new: &Self) -> Vec<SettingChange> {
         let names = BTreeSet::from_iter(self.settings.keys().chain(new.settings.keys()));
         let settings = names.into_iter().map(|name| SettingChange {
@@ -264,6 +283,7 @@ impl LimitOutline {
         let fates = self.key.iter().map(|part| {
             let is_moved = |it: &KeyAttribute| !self.moved_templates(&it.name, new).is_empty();
             match part.as_slice() {
+                _ if !self.abandoned_alternatives(part, new).is_empty() => Fate::PartlyLost,
                 _ if !part.iter().any(is_moved) => Fate::Kept,
                 [only] if only.name == "route" && !keeps_a_template => Fate::Lost,
                 _ => Fate::PartlyLost,

@@ -15,7 +15,7 @@ use std::borrow::Cow;
 
 use smallvec::SmallVec;
 
-pub use self::edits::moved_templates;
+pub use self::edits::{loses_route_parameter, moved_templates};
 use self::index::Index;
 use super::attribute_reader::{AttributeReader, ValueKind};
 use crate::request::{AttributeRules, Attributes, path};

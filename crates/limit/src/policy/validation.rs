@@ -19,6 +19,8 @@ use crate::{
 
 /// The policy of a check that names none.
 pub const DEFAULT_POLICY: &str = "default";
+/// The policy that the proxy recipes of 0.11.0 check.
+pub const RECIPE_POLICY: &str = "api";
 /// The default number of slices in a sliding window.
 pub const DEFAULT_SLICES: u64 = 10;
 /// The maximum number of limits in a policy.

@@ -45,6 +45,9 @@ impl OverrideRisk {
             let mut new_names = new.key.iter().flatten().map(|attribute| &attribute.name);
             risk.has_other_key |=
                 !new_names.any(|name| part.iter().any(|it| it.counted_as == *name));
+            let abandoned = old.abandoned_alternatives(part, new).into_iter();
+            risk.replaced
+                .extend(abandoned.map(|it| (it.counted_as.clone(), None)));
             for (index, attribute) in part.iter().enumerate() {
                 let name = &attribute.counted_as;
                 if !new

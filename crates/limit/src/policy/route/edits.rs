@@ -33,6 +33,26 @@ pub fn moved_templates<'a>(attribute: &str, old: &'a [String], new: &[String]) -
     moved.map(|before| before.text).collect()
 }
 
+/// Whether some path has the attribute under the templates of `with`, but only matches under those of `without`. A key with
+/// alternatives counts that path by another attribute there.
+#[must_use]
+pub fn loses_route_parameter(attribute: &str, with: &[String], without: &[String]) -> bool {
+    let bare = without.iter().filter(|text| !supplies(text, attribute));
+    let bare = Vec::from_iter(bare.filter_map(|text| parse(text)));
+    let mut dropped = Listed::all(attribute, with, without);
+    dropped.retain(|listed| listed.other_position.is_none());
+    dropped.iter().any(|listed| {
+        let overlaps =
+            |it: &Template| overlap(&listed.template.segments, &it.segments, Case::Ignored);
+        bare.iter().any(overlaps)
+    })
+}
+
+fn parse(text: &str) -> Option<Template> {
+    let starred = StarredTemplate::parse(text).ok()?;
+    Some(Template::new(text, &starred.text, &starred.stars))
+}
+
 /// A template in one of the two lists.
 struct Listed<'a> {
     text: &'a str,
@@ -50,10 +70,9 @@ impl<'a> Listed<'a> {
             .enumerate()
             .filter(|(_, text)| supplies(text, attribute));
         let listed = supplying.filter_map(|(position, text)| {
-            let starred = StarredTemplate::parse(text).ok()?;
             Some(Self {
                 text,
-                template: Template::new(text, &starred.text, &starred.stars),
+                template: parse(text)?,
                 position,
                 other_position: other.iter().position(|known| known == text),
             })
