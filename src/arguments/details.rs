@@ -116,7 +116,7 @@ Make sure that the node has stopped. If it is only cut off, both sides of the pa
 the whole limit without flagging their responses as degraded.";
 
 pub(super) const FOLLOW: &str = "\
-Example: tail -n 0 -F access.log | tollgate follow --policy api
+Example: tail -n 0 -F access.log | tollgate follow
 
 The command ends with its input, and picks up a changed policy or token. It never blocks the pipe:
 it drops reports once 16 MiB wait for the node, and reads only the first 1 MiB of a row. It also

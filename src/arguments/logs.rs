@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use ipnet::IpNet;
-use tollgate_limit::{Nanos, parse_address};
+use tollgate_limit::{DEFAULT_POLICY, Nanos, parse_address};
 use tollgate_logs::{
     LogOptions,
     access_log::{Form, TimeFormat, live::LiveOptions},
@@ -120,9 +120,9 @@ impl BacktestArguments {
 pub(crate) struct FollowArguments {
     #[command(flatten)]
     pub(crate) connection: ConnectionArguments,
-    /// The policy that the proxy checks
-    #[arg(long, value_name = "NAME", default_value = "api")]
-    pub(crate) policy: String,
+    /// The policy that the proxy checks [default: `default`, or `api` if that has `statuses`]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) policy: Option<String>,
     #[command(flatten)]
     mapping: LogMapping,
     #[command(flatten)]
@@ -132,7 +132,6 @@ pub(crate) struct FollowArguments {
 impl FollowArguments {
     pub(crate) fn options(&self, start: Nanos) -> LiveOptions {
         LiveOptions {
-            policy: self.policy.clone(),
             logs: self.mapping.options(&["-".into()], &[]),
             time: self.time.time.clone(),
             time_format: self.time.time_format.clone(),
@@ -151,8 +150,8 @@ pub(crate) struct SuggestArguments {
     /// Write the policy to this new file instead of standard output
     #[arg(long, value_name = "FILE")]
     pub(crate) out: Option<PathBuf>,
-    /// Name of the policy; the proxy recipes check `api`, and middleware checks `default`
-    #[arg(long, value_name = "NAME", default_value = "api")]
+    /// Name of the policy
+    #[arg(long, value_name = "NAME", default_value = DEFAULT_POLICY)]
     pub(crate) policy: String,
     #[command(flatten)]
     mapping: LogMapping,

@@ -13,7 +13,7 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
     time::sleep,
 };
-use tollgate_limit::Nanos;
+use tollgate_limit::{DEFAULT_POLICY, Nanos, RECIPE_POLICY};
 use tollgate_logs::{
     access_log::{
         Lines,
@@ -78,7 +78,7 @@ pub(super) async fn run(arguments: FollowArguments) -> Result<Exit, Failure> {
 
 fn read_input(
     mut log: LiveLog,
-    mut counted: watch::Receiver<Option<CountedResponses>>,
+    mut counted: watch::Receiver<Option<FollowedPolicy>>,
     queue: &mpsc::UnboundedSender<Queued>,
     drops: &Drops,
 ) -> Result<(), Failure> {
@@ -90,8 +90,8 @@ fn read_input(
         .map_err(|error| Failure::Runtime(format!("cannot read the log: {error}")))?
     {
         if counted.has_changed().unwrap_or(false) {
-            let latest = counted.borrow_and_update().clone();
-            log.set_counted(latest.unwrap_or_default())?;
+            let latest = counted.borrow_and_update().clone().unwrap_or_default();
+            log.set_policy(latest.name, latest.counted)?;
             has_policy = true;
         }
         // `tail` names each of several files in such a line.
@@ -119,12 +119,18 @@ fn read_input(
     Ok(())
 }
 
+#[derive(Clone, Default, PartialEq)]
+struct FollowedPolicy {
+    name: String,
+    counted: CountedResponses,
+}
+
 struct Follower {
     arguments: FollowArguments,
     target: Target,
     token: Mutex<Option<String>>,
     drops: Arc<Drops>,
-    counted: watch::Sender<Option<CountedResponses>>,
+    counted: watch::Sender<Option<FollowedPolicy>>,
 }
 
 impl Follower {
@@ -159,11 +165,26 @@ impl Follower {
     }
 
     async fn load_policy(&self, connection: &mut Connection) -> Result<(), Failure> {
+        if let Some(name) = &self.arguments.policy {
+            return self.load(connection, name).await;
+        }
+        let followed = self.counted.borrow().as_ref().map(|it| it.name.clone());
+        if let Some(name) = followed
+            && self.load(connection, &name).await.is_ok()
+        {
+            return Ok(());
+        }
+        match self.load(connection, RECIPE_POLICY).await {
+            Ok(()) => Ok(()),
+            Err(_) => self.load(connection, DEFAULT_POLICY).await,
+        }
+    }
+
+    async fn load(&self, connection: &mut Connection, policy: &str) -> Result<(), Failure> {
         #[derive(Deserialize)]
         struct Explanation {
             responses: Option<CountedResponses>,
         }
-        let policy = &self.arguments.policy;
         let token = self.token.lock().clone();
         let call = Call::post(
             "/v1/explain",
@@ -182,8 +203,12 @@ impl Follower {
                     "no limit of policy `{policy}` has `statuses` on this node"
                 ))
             })?;
-        if self.counted.borrow().as_ref() != Some(&counted) {
-            self.counted.send_replace(Some(counted.clone()));
+        let followed = FollowedPolicy {
+            name: policy.to_owned(),
+            counted: counted.clone(),
+        };
+        if self.counted.borrow().as_ref() != Some(&followed) {
+            self.counted.send_replace(Some(followed));
             output::note(format_args!(
                 "policy `{policy}` counts the statuses {:?}",
                 counted.statuses

@@ -205,6 +205,41 @@ fn only_listed_responses_count_and_every_ban_is_listed_until_it_is_lifted() {
 }
 
 #[test]
+fn the_policy_of_an_earlier_recipe_needs_no_new_name() {
+    let limit = |policy: &str| {
+        format!(
+            "[[limit]]\npolicy = '{policy}'\nname = 'l'\nstatuses = [404]\nlimit = 3\nwindow = '1h'\n"
+        )
+    };
+    // The policies, the one that is followed, and what the two names get from forward-auth.
+    for (names, followed, statuses) in [
+        (vec!["api"], "api", [200, 200]),
+        (vec!["default"], "default", [200, 200]),
+        (vec!["api", "default"], "api", [200, 200]),
+        (vec!["api", "other"], "api", [200, 404]),
+        (vec!["default", "other"], "default", [404, 200]),
+    ] {
+        let dev = Dev::start(&DevOptions {
+            nodes: 1,
+            policies: &String::from_iter(names.iter().copied().map(limit)),
+            more: &[],
+        });
+        let status = |name| {
+            dev.node(0)
+                .get(&format!("/v1/forward-auth/{name}"))
+                .unwrap()
+                .status
+        };
+        assert_eq!(["api", "default"].map(status), statuses, "{names:?}");
+        let printed = Follower::start(&dev, 0, Stdio::piped()).printed();
+        assert!(
+            printed.contains(&format!("policy `{followed}` counts")),
+            "{printed}"
+        );
+    }
+}
+
+#[test]
 fn settlements_refunds_and_costs_leave_the_count_alone() {
     let dev = start(1, &PATIENT);
     let node = &mut dev.node(0);

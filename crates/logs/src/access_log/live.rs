@@ -138,7 +138,6 @@ pub struct LiveLog {
 /// The settings of a [`LiveLog`].
 #[derive(Debug)]
 pub struct LiveOptions {
-    pub policy: String,
     pub logs: LogOptions,
     pub time: Option<String>,
     pub time_format: Option<TimeFormat>,
@@ -151,6 +150,7 @@ pub struct LiveOptions {
 #[derive(Debug)]
 struct RowReader {
     options: LiveOptions,
+    policy: String,
     counted: CountedResponses,
     /// The raw fields of the counted attributes.
     fields: Vec<String>,
@@ -185,6 +185,7 @@ impl LiveLog {
         };
         let rows = RowReader {
             options,
+            policy: String::new(),
             counted: CountedResponses::default(),
             fields: Vec::new(),
             node_proxies: Vec::new(),
@@ -201,7 +202,12 @@ impl LiveLog {
     }
 
     /// Follows a new version of the policy. Fails if a visitor could then forge the client's address.
-    pub fn set_counted(&mut self, mut counted: CountedResponses) -> Result<(), LogError> {
+    pub fn set_policy(
+        &mut self,
+        name: String,
+        mut counted: CountedResponses,
+    ) -> Result<(), LogError> {
+        self.rows.policy = name;
         let logs = &self.rows.options.logs;
         if let Some(header) = &logs.client_ip_header {
             counted.client_ip_header = header.to_ascii_lowercase();
@@ -430,7 +436,7 @@ impl RowReader {
             .value("method")
             .or_else(|| (status != 400).then_some("-"))?;
         let body = json!({
-            "policy": self.options.policy,
+            "policy": self.policy,
             "peer": client,
             "method": method,
             "target": record.value("path").unwrap_or_default(),

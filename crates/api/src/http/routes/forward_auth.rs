@@ -14,8 +14,9 @@ use http::{
 use hyper::body::Body;
 use ipnet::IpNet;
 use tollgate_limit::{
-    Attributes, Call, CheckError, CheckRequest, Cost, Decision, Duty, MAX_ATTRIBUTES, Mode, Nanos,
-    NowOrLater, Policy, RequestSource, Subject, client_address, header_text,
+    Attributes, Call, CheckError, CheckRequest, Cost, DEFAULT_POLICY, Decision, Duty,
+    MAX_ATTRIBUTES, Mode, Nanos, NowOrLater, Policy, RECIPE_POLICY, RequestSource, Subject,
+    client_address, header_text,
 };
 
 use crate::{
@@ -63,7 +64,8 @@ pub(crate) async fn handle<L: Limiter, B: Body<Data = Bytes>>(
 ) -> Response<ResponseBody> {
     let (head, body) = request.into_parts();
     let result = match AuthUrl::of(&head.uri) {
-        Ok(url) => {
+        Ok(mut url) => {
+            url.policy = policy_meant_by(limiter, url.policy);
             let proxied = ProxiedRequest {
                 head: &head,
                 client_target: url.client_target,
@@ -89,6 +91,21 @@ pub(crate) async fn handle<L: Limiter, B: Body<Data = Bytes>>(
         return response.map(|_| ResponseBody::default());
     }
     response
+}
+
+/// Either name of the recipes stands for the other if that is the node's only policy. A recipe and a policy file thus need
+/// not change together.
+fn policy_meant_by<'u>(limiter: &impl Limiter, name: &'u str) -> &'u str {
+    let other = match name {
+        DEFAULT_POLICY => RECIPE_POLICY,
+        RECIPE_POLICY => DEFAULT_POLICY,
+        _ => return name,
+    };
+    let is_only_policy = limiter.policies().iter().map(|(name, _)| name).eq([other]);
+    match is_only_policy && !limiter.lacks_policy_files() {
+        true => other,
+        false => name,
+    }
 }
 
 /// The response to a check whose token, policy or URL is wrong. A policy can refuse with any status, so the response

@@ -14,25 +14,27 @@ fn open(configure: impl FnOnce(&mut LogOptions)) -> Result<LiveLog, LogError> {
     let mut logs = LogOptions::default();
     configure(&mut logs);
     let mut log = LiveLog::new(LiveOptions {
-        policy: "api".to_owned(),
         logs,
         time: None,
         time_format: None,
         start: START,
         zone: TimeZone::fixed(jiff::tz::offset(-5)),
     })?;
-    log.set_counted(CountedResponses {
-        statuses: vec![200, 403, 404],
-        get_statuses: vec![403, 404],
-        refusal_statuses: vec![403, 429],
-        attributes: ["ip", "header.authorization", "host"]
-            .map(str::to_owned)
-            .into(),
-        key_attributes: vec!["ip".to_owned()],
-        client_ip_header: "x-forwarded-for".to_owned(),
-        trusted_proxies: vec!["127.0.0.0/8".to_owned(), "203.0.113.0/24".to_owned()],
-        shortest_window_ms: None,
-    })?;
+    log.set_policy(
+        "api".to_owned(),
+        CountedResponses {
+            statuses: vec![200, 403, 404],
+            get_statuses: vec![403, 404],
+            refusal_statuses: vec![403, 429],
+            attributes: ["ip", "header.authorization", "host"]
+                .map(str::to_owned)
+                .into(),
+            key_attributes: vec!["ip".to_owned()],
+            client_ip_header: "x-forwarded-for".to_owned(),
+            trusted_proxies: vec!["127.0.0.0/8".to_owned(), "203.0.113.0/24".to_owned()],
+            shortest_window_ms: None,
+        },
+    )?;
     Ok(log)
 }
 
