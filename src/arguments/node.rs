@@ -11,6 +11,7 @@ use tollgate_node::Seed;
 /// Arguments of `tollgate node`.
 #[derive(Debug, Args)]
 #[command(after_help = super::details::NODE)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct NodeArguments {
     /// Policy file or folder; with no other flag, run a single node on loopback
     #[arg(long, value_name = "PATH")]
@@ -51,6 +52,9 @@ pub(crate) struct NodeArguments {
     /// Path of node.toml, which has all settings
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
+    /// Load all that a start would, print the problems and the upgrade steps that apply, and exit; safe beside a running node
+    #[arg(long)]
+    pub(crate) check: bool,
     /// As --dev, and shut down when standard input closes; used by `tollgate dev` and the libraries' test fixtures
     #[arg(long, hide = true)]
     pub(crate) until_stdin_ends: bool,

@@ -3,17 +3,20 @@
 mod process;
 
 use tollgate_config::NodeSettings;
-use tollgate_server::{Runtimes, StartError, Startup};
+use tollgate_server::{Preflight, Runtimes, StartError, Startup};
 
 use super::{
     Exit, Failure,
     signals::{ReloadSignal, StopSignal},
 };
-use crate::{arguments::NodeArguments, log::Log};
+use crate::{arguments::NodeArguments, log::Log, output};
 
 pub(super) fn run(arguments: &NodeArguments) -> Result<Exit, Failure> {
     let settings = NodeSettings::from_overrides(&arguments.overrides().or_variables()?)?;
     let log = Log::start(&settings.log)?;
+    if arguments.check {
+        return check(settings);
+    }
     process::raise_open_file_limit();
     let runtimes = Runtimes::new(settings.workers)?;
     let startup = Startup::new(settings)?;
@@ -32,6 +35,22 @@ pub(super) fn run(arguments: &NodeArguments) -> Result<Exit, Failure> {
     // Do not wait for tasks that outlived the shutdown timeouts.
     runtimes.shut_down(std::time::Duration::ZERO);
     exit
+}
+
+/// Exits as a start would for the first problem.
+fn check(settings: NodeSettings) -> Result<Exit, Failure> {
+    let preflight = Preflight::new(settings);
+    let problems = Vec::from_iter(preflight.problems.into_iter().map(Failure::from));
+    for problem in &problems {
+        output::note(format_args!("tollgate: {problem}"));
+    }
+    for step in &preflight.upgrade_steps {
+        output::line(format_args!("upgrade from 0.11.0: {step}"))?;
+    }
+    if problems.is_empty() {
+        output::line("the node can start with these files")?;
+    }
+    Ok(problems.first().map_or(Exit::Done, Failure::exit))
 }
 
 impl From<StartError> for Failure {

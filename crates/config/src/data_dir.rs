@@ -16,6 +16,8 @@ use thiserror::Error;
 use tollgate_limit::NodeId;
 use tollgate_node::certificates::ClusterSecret;
 
+use crate::writable::{check_writable_file, check_writable_folder};
+
 /// A node's data directory, locked until dropped.
 #[derive(Debug)]
 pub struct DataDir {
@@ -101,6 +103,20 @@ impl DataDir {
         }
     }
 
+    /// Finds what would stop a start in this directory, apart from its lock, and changes nothing. Returns the generated
+    /// id, if there is one.
+    ///
+    /// # Errors
+    /// The directory is not writable, or a file in it is invalid.
+    pub fn inspect(path: &Path) -> Result<Option<NodeId>, DataDirError> {
+        let step = if path.is_dir() { "write" } else { "create" };
+        check_writable_folder(path).map_err(|error| failed(path, step, error))?;
+        let lock = path.join(LOCK);
+        check_writable_file(&lock).map_err(|error| failed(&lock, "open", error))?;
+        read_generation(path)?;
+        read_node_id(path)
+    }
+
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -143,14 +159,10 @@ impl DataDir {
     /// # Errors
     /// The id cannot be read or written, or the stored one is invalid.
     pub fn node_id(&self, random: u64) -> Result<NodeId, DataDirError> {
-        let damaged = || DataDirError::Damaged {
-            path: self.path.join(NODE_ID),
-            wrong: "invalid node id",
-        };
-        if let Some(text) = self.read(NODE_ID)? {
-            return NodeId::new(text.trim()).ok_or_else(damaged);
+        if let Some(name) = read_node_id(&self.path)? {
+            return Ok(name);
         }
-        let name = Self::generated_id(random).ok_or_else(damaged)?;
+        let name = Self::generated_id(random).ok_or_else(|| invalid_node_id(&self.path))?;
         self.write(NODE_ID, name.as_str())?;
         Ok(name)
     }
@@ -165,15 +177,7 @@ impl DataDir {
     /// # Errors
     /// The file is unreadable or invalid.
     pub fn last_generation(&self) -> Result<u64, DataDirError> {
-        let Some(text) = self.read(GENERATION)? else {
-            return Ok(0);
-        };
-        let generation = text.trim().parse().ok();
-        let possible = generation.filter(|generation| *generation <= MAX_GENERATION);
-        possible.ok_or_else(|| DataDirError::Damaged {
-            path: self.path.join(GENERATION),
-            wrong: "invalid generation number",
-        })
+        read_generation(&self.path)
     }
 
     /// Saves the node's latest generation.
@@ -223,12 +227,7 @@ impl DataDir {
     }
 
     pub(crate) fn read(&self, name: &str) -> Result<Option<String>, DataDirError> {
-        let path = self.path.join(name);
-        match fs::read_to_string(&path) {
-            Ok(text) => Ok(Some(text)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(failed(&path, "read", error)),
-        }
+        read(&self.path, name)
     }
 
     /// Replaces a file atomically, by writing a temporary file and renaming it.
@@ -249,6 +248,39 @@ impl DataDir {
         };
         write().map_err(|error| failed(&path, "write", error))
     }
+}
+
+fn read(directory: &Path, name: &str) -> Result<Option<String>, DataDirError> {
+    let path = directory.join(name);
+    match fs::read_to_string(&path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(failed(&path, "read", error)),
+    }
+}
+
+fn read_node_id(directory: &Path) -> Result<Option<NodeId>, DataDirError> {
+    let parse = |text: String| NodeId::new(text.trim()).ok_or_else(|| invalid_node_id(directory));
+    read(directory, NODE_ID)?.map(parse).transpose()
+}
+
+fn invalid_node_id(directory: &Path) -> DataDirError {
+    DataDirError::Damaged {
+        path: directory.join(NODE_ID),
+        wrong: "invalid node id",
+    }
+}
+
+fn read_generation(directory: &Path) -> Result<u64, DataDirError> {
+    let Some(text) = read(directory, GENERATION)? else {
+        return Ok(0);
+    };
+    let generation = text.trim().parse().ok();
+    let possible = generation.filter(|generation| *generation <= MAX_GENERATION);
+    possible.ok_or_else(|| DataDirError::Damaged {
+        path: directory.join(GENERATION),
+        wrong: "invalid generation number",
+    })
 }
 
 /// A full disk passes, because it must not keep a node from starting.

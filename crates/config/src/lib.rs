@@ -36,6 +36,7 @@ mod secret_file;
 mod source;
 mod token_file;
 mod values;
+mod writable;
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -75,6 +76,7 @@ pub use self::{
     token_file::{ListenerTokens, TokenFile, TokenText},
     values::{Advertised, NotReachable},
     values::{ValueError, advertised, dns_ttl, listen, node_id, seed, zone},
+    writable::check_writable_file,
 };
 #[cfg(feature = "http-client")]
 pub use self::{

@@ -153,6 +153,14 @@ impl TlsTexts {
         })
     }
 
+    /// Whether the certificate is its own issuer.
+    pub fn is_self_signed(&self) -> bool {
+        let (chain, _) = self.certificate.identity(&self.key).ok().unzip();
+        let leaf = chain.iter().flatten().next();
+        let leaf = leaf.and_then(|der| parse_x509_certificate(der).ok());
+        leaf.is_some_and(|(_, leaf)| leaf.subject() == leaf.issuer())
+    }
+
     /// An error in the certificate file.
     pub fn invalid(&self, reason: &str) -> ConfigError {
         self.certificate.invalid(reason)

@@ -13,6 +13,7 @@ mod network_files;
 mod raw_amount;
 mod raw_file;
 mod settings;
+mod upgrade_steps;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -164,7 +165,9 @@ impl PolicyText {
             .iter()
             .map(|policy| policy.name.get_ref().as_str());
         let names = Vec::from_iter(by_policy.into_keys().chain(declared).map(str::to_owned));
+        let upgrade_steps = upgrade_steps::find(source, &raw);
         let mut settings = Settings::compile(source, raw.policy)?;
+        settings.upgrade_steps = upgrade_steps;
         for name in names {
             policies.set_response_settings(&name, &settings.fingerprint(&name));
         }

@@ -40,10 +40,7 @@ impl RotatingFile {
             active_bytes: 0,
             rotated: BTreeMap::new(),
         };
-        if fs::metadata(path).is_ok_and(|it| !it.is_file()) {
-            let message = "it is not a regular file; for standard output, write \"-\"";
-            return Err(io::Error::other(message));
-        }
+        require_regular(path)?;
         // A full disk must not keep a node from starting. Each append then reports it.
         let opened = file.open_active().map(drop);
         let scanned = file.scan();
@@ -59,6 +56,12 @@ impl RotatingFile {
             }
             Ok(()) | Err(_) => Ok(file),
         }
+    }
+
+    /// The error that [`Self::open`] would give. It changes nothing.
+    pub(super) fn check(path: &Path) -> io::Result<()> {
+        require_regular(path)?;
+        tollgate_config::check_writable_file(path)
     }
 
     /// The size of all files.
@@ -229,4 +232,12 @@ fn count_lines(path: &Path) -> io::Result<usize> {
         .split(b'\n')
         .map_while(Result::ok)
         .count())
+}
+
+fn require_regular(path: &Path) -> io::Result<()> {
+    if fs::metadata(path).is_ok_and(|it| !it.is_file()) {
+        let message = "it is not a regular file; for standard output, write \"-\"";
+        return Err(io::Error::other(message));
+    }
+    Ok(())
 }

@@ -85,6 +85,16 @@ impl Webhook {
         spool: RotatingFile,
         max_spool_bytes: u64,
     ) -> io::Result<Self> {
+        Ok(Self {
+            client: Self::client(settings)?,
+            settings: settings.clone(),
+            spool: Mutex::new(spool),
+            max_spool_bytes,
+            has_events: Notify::new(),
+        })
+    }
+
+    pub(super) fn client(settings: &WebhookSettings) -> io::Result<Client> {
         let tls = ClientTls {
             extra_roots: settings.authorities.clone(),
             ..ClientTls::default()
@@ -92,13 +102,7 @@ impl Webhook {
         let client = client_builder(&settings.url, || tls.or_public_roots())
             .map_err(io::Error::other)?
             .user_agent(concat!("tollgate/", env!("CARGO_PKG_VERSION")));
-        Ok(Self {
-            client: client.build().map_err(io::Error::other)?,
-            settings: settings.clone(),
-            spool: Mutex::new(spool),
-            max_spool_bytes,
-            has_events: Notify::new(),
-        })
+        client.build().map_err(io::Error::other)
     }
 
     /// Delivers events as they arrive, and for a short time after `stop`.

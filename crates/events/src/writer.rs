@@ -29,6 +29,8 @@ use crate::{
 
 /// The event file rotates at an eighth of the disk cap, or at this size.
 const MAX_FILE_BYTES: u64 = 64 << 20;
+/// The webhook's spool, in the data directory.
+const SPOOL: &str = "spool/events.jsonl";
 
 /// The handle of the threads. Dropping it stops them without waiting.
 #[derive(Debug)]
@@ -123,18 +125,22 @@ fn drain(events: &Events, mut recorder: Recorder, threads: Vec<JoinHandle<()>>) 
     }
 }
 
+/// The event file, and what it takes. Usage goes to the data directory unless the settings send it elsewhere.
+fn file_and_types(
+    settings: &EventSettings,
+    data_dir: &Path,
+) -> (Option<EventFile>, Vec<EventType>) {
+    if settings.directs_usage() {
+        return (settings.file.clone(), EventType::ALL.into());
+    }
+    let path = data_dir.join(USAGE_FOLDER).join("events.jsonl");
+    (Some(EventFile::Path(path)), vec![EventType::Usage])
+}
+
 impl Sinks {
     pub fn open(settings: &EventSettings, data_dir: &Path) -> Result<Self, OpenError> {
         let max_bytes = settings.max_disk_bytes;
-        let (file, types) = match settings.directs_usage() {
-            true => (settings.file.clone(), EventType::ALL.into()),
-            false => (
-                Some(EventFile::Path(
-                    data_dir.join(USAGE_FOLDER).join("events.jsonl"),
-                )),
-                vec![EventType::Usage],
-            ),
-        };
+        let (file, types) = file_and_types(settings, data_dir);
         let file = file.as_ref().map(|file| match file {
             EventFile::Stdout => Ok(FileSink::Stdout),
             EventFile::Path(path) => RotatingFile::open(path, (max_bytes / 8).min(MAX_FILE_BYTES))
@@ -142,7 +148,7 @@ impl Sinks {
                 .map_err(|error| OpenError::File(path.clone(), error)),
         });
         let webhook = settings.webhook.as_ref().map(|settings| {
-            let path = data_dir.join("spool/events.jsonl");
+            let path = data_dir.join(SPOOL);
             let spool = RotatingFile::open(&path, SPOOL_FILE_BYTES)
                 .map_err(|error| OpenError::Spool(path, error))?;
             let webhook = Webhook::new(settings, spool, max_bytes).map_err(OpenError::Client)?;
@@ -159,6 +165,19 @@ impl Sinks {
             data_dir: data_dir.to_owned(),
             usage_interval_ms: settings.usage_interval_ms,
         })
+    }
+
+    /// The error that [`Self::open`] would give. It changes nothing.
+    pub fn check(settings: &EventSettings, data_dir: &Path) -> Result<(), OpenError> {
+        if let (Some(EventFile::Path(path)), _) = file_and_types(settings, data_dir) {
+            RotatingFile::check(&path).map_err(|error| OpenError::File(path, error))?;
+        }
+        if let Some(webhook) = &settings.webhook {
+            let path = data_dir.join(SPOOL);
+            RotatingFile::check(&path).map_err(|error| OpenError::Spool(path, error))?;
+            Webhook::client(webhook).map_err(OpenError::Client)?;
+        }
+        Ok(())
     }
 
     pub fn outboxes(&self) -> Vec<Arc<Outbox>> {

@@ -11,6 +11,7 @@ mod former_peers;
 pub(crate) mod front_ends;
 #[cfg(feature = "http")]
 mod http;
+mod preflight;
 #[cfg(feature = "all-protocols")]
 mod protocols;
 mod resource_limits;
@@ -21,7 +22,7 @@ mod same_pod;
 mod saved_state;
 mod sockets;
 
-use std::{pin::Pin, sync::Arc, time::Duration};
+use std::{path::Path, pin::Pin, sync::Arc, time::Duration};
 
 use rand::{TryRng as _, rngs::SysRng};
 use tokio::{
@@ -31,6 +32,7 @@ use tokio::{
 use tollgate_config::{
     DataDir, DataDirError, Identity, NodeSettings, SecretOrigin, Settings, generated_token,
 };
+use tollgate_limit::NodeId;
 use tollgate_node::{
     Node, NodeConfig, NodeSetup, Persistence, Surroundings, TokioClock,
     credentials::{Credentials, Holder},
@@ -42,7 +44,7 @@ use self::{
     events::Sinks, front_ends::serve_clients, protocols::Protocols, sockets::BoundSockets,
     traces::Traces,
 };
-pub use self::{running::Running, runtimes::Runtimes};
+pub use self::{preflight::Preflight, running::Running, runtimes::Runtimes};
 
 #[cfg(feature = "traces")]
 use crate::traces;
@@ -78,20 +80,14 @@ impl Startup {
     pub fn new(mut file: NodeSettings) -> Result<Self, StartError> {
         sockets::check_address_family(file.quic.listen, file.quic.advertise, &file.seeds)?;
         let seed = seed()?;
-        let data = open_data_dir(&mut file)?;
+        let data = with_data_dir(&mut file, DataDir::open)?;
         MeterObstacle::of(&file).check(&file.policies)?;
         let node = match (file.node_id.take(), &data) {
             (Some(node), _) => node,
             (None, Some(data)) => data.node_id(seed).map_err(data_error)?,
-            (None, None) => DataDir::generated_id(seed)
-                .ok_or_else(|| StartError::system("cannot make a node id"))?,
+            (None, None) => unsaved_id(seed)?,
         };
-        let holder = Holder {
-            cluster: &file.cluster.name,
-            node: &node,
-            unix_seconds: TokioClock::system_unix_seconds(),
-        };
-        let credentials = file.quic.identity.credentials(&holder)?;
+        let credentials = credentials(&file, &node)?;
         let last_generation = data
             .as_ref()
             .map(|data| save_start(&file, data))
@@ -248,6 +244,19 @@ impl Startup {
     }
 }
 
+fn unsaved_id(seed: u64) -> Result<NodeId, StartError> {
+    DataDir::generated_id(seed).ok_or_else(|| StartError::system("cannot make a node id"))
+}
+
+fn credentials(file: &NodeSettings, node: &NodeId) -> Result<Credentials, StartError> {
+    let holder = Holder {
+        cluster: &file.cluster.name,
+        node,
+        unix_seconds: TokioClock::system_unix_seconds(),
+    };
+    Ok(file.quic.identity.credentials(&holder)?)
+}
+
 /// Keeps the files up to date that the next start reads.
 fn record_for_next_start(
     file: &NodeSettings,
@@ -276,8 +285,11 @@ fn log_start(node: &Node, file: &NodeSettings, seed: u64) {
 }
 
 /// Without persistence, a node does without a directory that it cannot write.
-fn open_data_dir(file: &mut NodeSettings) -> Result<Option<DataDir>, StartError> {
-    match file.data_dir.as_deref().map(DataDir::open).transpose() {
+fn with_data_dir<T>(
+    file: &mut NodeSettings,
+    open: fn(&Path) -> Result<T, DataDirError>,
+) -> Result<Option<T>, StartError> {
+    match file.data_dir.as_deref().map(open).transpose() {
         Err(error @ DataDirError::Io { .. }) if file.persistence.is_none() => {
             warn!(
                 %error,

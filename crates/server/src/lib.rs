@@ -24,7 +24,7 @@ mod traces;
 mod warnings;
 
 pub use self::{
-    assembly::{ABSENT_SETTINGS, Running, Runtimes, Startup},
+    assembly::{ABSENT_SETTINGS, Preflight, Running, Runtimes, Startup},
     error::StartError,
     service::{DroppedLogLines, Service},
 };

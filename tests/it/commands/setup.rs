@@ -6,6 +6,7 @@ mod guards;
 mod mistakes;
 mod namespaces;
 mod operator;
+mod preflight;
 mod restart;
 mod secrets;
 mod single;

@@ -1,5 +1,7 @@
 //! The `[attributes]` and `[policy.attributes]` tables.
 
+use std::ops::Range;
+
 use http::HeaderName;
 use serde::{Deserialize, Deserializer, de::Error as _};
 use tollgate_limit::{AttributeRules, Repeated};
@@ -10,8 +12,8 @@ use toml::Spanned;
 #[serde(deny_unknown_fields, expecting = "a table of attribute settings")]
 pub(super) struct RawAttributes {
     raw_path: Option<bool>,
-    exact_paths: Option<bool>,
-    ignore_trailing_slash: Option<bool>,
+    pub(super) exact_paths: Option<bool>,
+    ignore_trailing_slash: Option<Spanned<bool>>,
     ignore_path_parameters: Option<bool>,
     normalize_checks: Option<bool>,
     ignore_case: Option<Spanned<Names>>,
@@ -34,12 +36,28 @@ impl RawAttributes {
         self.mask.iter().chain(&self.unmask)
     }
 
+    /// The name and position of each setting for paths that is written with its default value.
+    pub(super) fn written_path_defaults(
+        &self,
+    ) -> impl Iterator<Item = (&'static str, Range<usize>)> {
+        let case = self
+            .ignore_case
+            .iter()
+            .filter(|it| it.get_ref().0.is_empty());
+        let slash = self.ignore_trailing_slash.iter().filter(|it| !it.get_ref());
+        let case = case.map(|it| ("ignore_case", it.span()));
+        case.chain(slash.map(|it| ("ignore_trailing_slash", it.span())))
+    }
+
     /// Returns `rules` with the fields of this table replaced.
     pub(super) fn over(self, mut rules: AttributeRules) -> AttributeRules {
         for (flag, value) in [
             (&mut rules.raw_path, self.raw_path),
             (&mut rules.exact_paths, self.exact_paths),
-            (&mut rules.ignore_trailing_slash, self.ignore_trailing_slash),
+            (
+                &mut rules.ignore_trailing_slash,
+                self.ignore_trailing_slash.map(Spanned::into_inner),
+            ),
             (
                 &mut rules.ignore_path_parameters,
                 self.ignore_path_parameters,

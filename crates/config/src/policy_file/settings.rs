@@ -42,6 +42,8 @@ pub struct Settings {
     pub(super) warnings: Vec<ConfigError>,
     /// Advice on limits that may well work as intended; at most 100.
     pub notes: Vec<ConfigError>,
+    /// The lines that meant something else in the previous release; at most 100.
+    pub upgrade_steps: Vec<ConfigError>,
     /// The file that the policies came from, if that was no folder.
     pub(super) single_file: Option<PolicyText>,
     /// The files that the policies came from, if that was a folder.
@@ -95,6 +97,8 @@ impl Settings {
         self.warnings.truncate(MAX_WARNINGS);
         self.notes.extend(other.notes);
         self.notes.truncate(MAX_WARNINGS);
+        self.upgrade_steps.extend(other.upgrade_steps);
+        self.upgrade_steps.truncate(MAX_WARNINGS);
     }
 
     pub(super) fn compile(source: &Source, raw: Vec<RawPolicy>) -> Result<Self, ConfigError> {

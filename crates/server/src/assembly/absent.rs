@@ -110,6 +110,10 @@ pub(super) mod saved_state {
         Ok(None)
     }
 
+    pub(crate) fn check(_: &NodeSettings) -> Result<(), StartError> {
+        Ok(())
+    }
+
     pub(crate) fn exists(_: &NodeSettings) -> bool {
         false
     }
@@ -130,6 +134,10 @@ pub(super) mod events {
         pub(crate) fn stop(self) -> std::future::Ready<()> {
             match self {}
         }
+    }
+
+    pub(crate) fn check(_: &NodeSettings) -> Result<(), StartError> {
+        Ok(())
     }
 
     pub(crate) fn open(_: &NodeSettings) -> Result<Option<Sinks>, StartError> {

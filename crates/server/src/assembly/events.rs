@@ -17,6 +17,14 @@ pub(super) fn open(file: &NodeSettings) -> Result<Option<Sinks>, StartError> {
     sinks.transpose().map_err(StartError::system)
 }
 
+pub(super) fn check(file: &NodeSettings) -> Result<(), StartError> {
+    let checked = file
+        .data_dir
+        .as_ref()
+        .map(|directory| Sinks::check(&file.events, directory));
+    checked.unwrap_or(Ok(())).map_err(StartError::system)
+}
+
 pub(super) fn start(sinks: Sinks, node: &Node, service: &Service) -> io::Result<Writer> {
     let process = Process {
         cluster: node.config().cluster.to_string(),

@@ -52,6 +52,23 @@ pub(super) fn load(
     Ok(Some(persistence))
 }
 
+/// The error that [`load`] would give. It changes nothing.
+pub(super) fn check(file: &NodeSettings) -> Result<(), StartError> {
+    let Some((data_dir, settings)) = file.data_dir.as_ref().zip(file.persistence) else {
+        return Ok(());
+    };
+    let cluster = cluster_fingerprint(&file.cluster.name, &file.cluster.hash_key);
+    let directory = data_dir.join(DIRECTORY);
+    for directory in [&directory, &directory.join(OPERATOR_DIRECTORY)] {
+        match Log::open(directory, cluster, settings.max_disk_bytes) {
+            // The running node has just deleted a segment.
+            Err(OpenError::Io(_, error)) if error.kind() == io::ErrorKind::NotFound => {}
+            opened => drop(opened.map_err(refusal)?),
+        }
+    }
+    Ok(())
+}
+
 /// Whether an earlier run has saved counters.
 pub(super) fn exists(file: &NodeSettings) -> bool {
     file.data_dir

@@ -3,7 +3,7 @@
 use std::{
     fs::{self, Permissions},
     io::{self, ErrorKind},
-    net::{Ipv6Addr, SocketAddr},
+    net::{Ipv6Addr, SocketAddr, UdpSocket},
     os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
 };
@@ -41,6 +41,53 @@ impl BoundSockets {
             tls,
         })
     }
+}
+
+/// Finds the addresses that a node could not bind even if their ports were free. It takes none of those ports.
+pub(super) fn check_addresses(file: &NodeSettings) -> Result<(), StartError> {
+    let tcp = [
+        file.http_port,
+        file.grpc.addresses.listen,
+        file.redis.addresses.listen,
+    ];
+    let tcp = Vec::from_iter(tcp.into_iter().flatten());
+    for address in tcp.iter().chain([&file.quic.listen]) {
+        let mut any_port = *address;
+        any_port.set_port(0);
+        UdpSocket::bind(any_port).map_err(|error| StartError::bind(address, error))?;
+    }
+    for (index, address) in tcp.iter().enumerate().filter(|(_, it)| it.port() != 0) {
+        let conflicts = |other: &SocketAddr| {
+            let covers = |one: &SocketAddr, other: &SocketAddr| {
+                one.ip().is_unspecified() && (one.is_ipv6() || other.is_ipv4())
+            };
+            other.port() == address.port()
+                && (other == address || covers(other, address) || covers(address, other))
+        };
+        if tcp.iter().take(index).any(conflicts) {
+            let cause = io::Error::other("another listener has this port; give each its own");
+            return Err(StartError::bind(address, cause));
+        }
+    }
+    let unix = [
+        &file.http.socket,
+        &file.grpc.addresses.socket,
+        &file.redis.addresses.socket,
+    ];
+    for SocketSettings { path, .. } in unix.into_iter().flatten() {
+        check_socket_path(path).map_err(|error| StartError::bind(path.display(), error))?;
+    }
+    Ok(())
+}
+
+fn check_socket_path(path: &Path) -> io::Result<()> {
+    SockAddr::unix(path)?;
+    if is_socket(path)? {
+        return Ok(());
+    }
+    // A node does not create the folder.
+    fs::metadata(std::path::absolute(path)?.parent().unwrap_or(path))?;
+    tollgate_config::check_writable_file(path)
 }
 
 /// The sockets of one protocol.
@@ -134,14 +181,21 @@ impl Drop for SocketFile {
     }
 }
 
-/// Removes a socket that a crashed process left behind. Any other file at `path` is an error.
+/// Whether a socket exists at `path`. Any other file there is an error.
+fn is_socket(path: &Path) -> io::Result<bool> {
+    match fs::symlink_metadata(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        Ok(file) if !file.file_type().is_socket() => {
+            Err(io::Error::other("the path exists and is not a socket"))
+        }
+        file => file.map(|_| true),
+    }
+}
+
+/// Removes a socket that a crashed process left behind.
 fn remove_stale(path: &Path) -> io::Result<()> {
-    let file = match fs::symlink_metadata(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        file => file?,
-    };
-    if !file.file_type().is_socket() {
-        return Err(io::Error::other("the path exists and is not a socket"));
+    if !is_socket(path)? {
+        return Ok(());
     }
     match nonblocking(Domain::UNIX)?.connect(&SockAddr::unix(path)?) {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => fs::remove_file(path),
