@@ -11,7 +11,8 @@ use std::{
 };
 
 use rustls::{
-    ClientConfig, ClientConnection, RootCertStore, StreamOwned,
+    ClientConfig, ClientConnection, HandshakeKind, RootCertStore, StreamOwned,
+    crypto::{CryptoProvider, aws_lc_rs::kx_group},
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
 };
 use tollgate::arguments::CommandLine;
@@ -60,11 +61,19 @@ fn url(cluster: &Dev) -> String {
 
 /// Connects with the CA of `folder`, and with its client certificate if the server asks for one.
 pub(crate) fn connect(folder: &Path, address: &str) -> StreamOwned<ClientConnection, TcpStream> {
+    connect_with(folder, address, tollgate_tls::provider())
+}
+
+fn connect_with(
+    folder: &Path,
+    address: &str,
+    provider: Arc<CryptoProvider>,
+) -> StreamOwned<ClientConnection, TcpStream> {
     let certificate = |name| CertificateDer::from_pem_file(folder.join(name)).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(certificate("authority.pem")).unwrap();
     let key = PrivateKeyDer::from_pem_file(folder.join("client.key")).unwrap();
-    let config = ClientConfig::builder_with_provider(tollgate_tls::provider())
+    let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots)
@@ -81,6 +90,32 @@ fn commands_that_call_a_node(command: &clap::Command) -> usize {
         .map(commands_that_call_a_node)
         .sum();
     below + usize::from(command.get_arguments().any(|it| it.get_id() == "to"))
+}
+
+#[test]
+fn a_post_quantum_client_connects_without_a_retry() {
+    let cluster = secured("", "");
+    // The second list is that of Go's default client, which sends key shares for the first two.
+    for groups in [
+        vec![kx_group::X25519MLKEM768],
+        vec![
+            kx_group::X25519MLKEM768,
+            kx_group::X25519,
+            kx_group::SECP256R1,
+            kx_group::SECP384R1,
+        ],
+    ] {
+        let provider = CryptoProvider {
+            kx_groups: groups,
+            ..(*tollgate_tls::provider()).clone()
+        };
+        let StreamOwned { mut conn, mut sock } =
+            connect_with(&cluster.folder, &cluster.nodes[0].http, provider.into());
+        conn.complete_io(&mut sock).unwrap();
+        assert_eq!(conn.handshake_kind(), Some(HandshakeKind::Full));
+        let group = conn.negotiated_key_exchange_group().unwrap();
+        assert_eq!(group.name(), kx_group::X25519MLKEM768.name());
+    }
 }
 
 #[test]

@@ -84,7 +84,7 @@ const EDGES: [(&str, &[&str]); 18] = [
     ),
     (
         "crates/events",
-        &["limit", "disk", "node", "logs", "api", "config"],
+        &["limit", "disk", "tls", "node", "logs", "api", "config"],
     ),
     (
         "crates/server",
