@@ -4,17 +4,15 @@
 
 use std::{
     any::Any,
-    future::poll_fn,
     mem,
-    ops::{Deref, DerefMut},
     pin::Pin,
     sync::Arc,
-    task::Poll,
+    task::{Context, Poll},
     time::Duration,
 };
 
-use axum::body::{Body, HttpBody as _};
-use http_body_util::BodyExt as _;
+use axum::body::{Body, Bytes};
+use http_body::{Body as _, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -36,16 +34,10 @@ impl Upload {
             return None;
         }
         let waits = Arc::new(Mutex::new(Waits::default()));
-        let shared = Arc::clone(&waits);
-        let polled = PolledBody {
+        *body = Body::new(MeteredBody {
             body: mem::take(body),
             waits: Arc::clone(&waits),
-        };
-        // These combinators keep the body's length. `with_trailers` adds none, but drops `polled` at the body's end.
-        let metered = Pin::new(polled)
-            .with_trailers(poll_fn(|_| Poll::Ready(None)))
-            .inspect_frame(move |_| shared.lock().end());
-        *body = Body::new(metered);
+        });
         Some(Self {
             served_at: clock::now(),
             waits,
@@ -76,28 +68,39 @@ impl Waits {
     }
 }
 
-/// A pointer to a body. When it is pinned, each poll borrows it mutably, which starts a wait.
-struct PolledBody {
+struct MeteredBody {
     body: Body,
     waits: Arc<Mutex<Waits>>,
 }
 
-impl Deref for PolledBody {
-    type Target = Body;
+impl http_body::Body for MeteredBody {
+    type Data = Bytes;
+    type Error = axum::Error;
 
-    fn deref(&self) -> &Body {
-        &self.body
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let frame = Pin::new(&mut self.body).poll_frame(context);
+        let mut waits = self.waits.lock();
+        if frame.is_ready() {
+            waits.end();
+        } else {
+            waits.since.get_or_insert_with(clock::now);
+        }
+        frame
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
     }
 }
 
-impl DerefMut for PolledBody {
-    fn deref_mut(&mut self) -> &mut Body {
-        self.waits.lock().since.get_or_insert_with(clock::now);
-        &mut self.body
-    }
-}
-
-impl Drop for PolledBody {
+impl Drop for MeteredBody {
     fn drop(&mut self) {
         self.waits.lock().end();
     }
