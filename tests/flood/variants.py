@@ -62,7 +62,7 @@ def nginx_web():
 
 
 def caddy_web():
-    return caddy().insert_before("forward_auth", cors("caddy"))
+    return caddy().insert_before("health_uri", cors("caddy"))
 
 
 def traefik_web():

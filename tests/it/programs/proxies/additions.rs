@@ -98,7 +98,7 @@ fn with_cors(recipe: Recipe, origin: &str) -> Setup {
         Recipe::Nginx | Recipe::Nginx429 => setup
             .insert_before("upstream tollgate {", &block(0))
             .insert_before("add_header Retry-After", &block(1)),
-        Recipe::Caddy | Recipe::OldestCaddy => setup.insert_before("forward_auth 127", &block(0)),
+        Recipe::Caddy | Recipe::OldestCaddy => setup.insert_before("health_uri", &block(0)),
         Recipe::Traefik => setup
             .insert_before("retry:\n", &block(0))
             .replace("[withdraw, retry]", "[cors, withdraw, retry]"),
