@@ -145,7 +145,7 @@ fn a_log_without_scanners_gets_the_examples_limit_for_them() {
     }));
     host.write("a.csv", log);
     host.run("policies suggest --log a.csv --out suggested.toml");
-    let shadowed = example("policies.toml") + "shadow = true";
+    let shadowed = example("policies.toml") + "policy = 'default'\nshadow = true";
     assert_eq!(scanners(&host.read("suggested.toml")), scanners(&shadowed));
 }
 

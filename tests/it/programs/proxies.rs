@@ -225,7 +225,7 @@ fn enforces_limits(recipe: Recipe) {
     assert!(!proxies[0].log().to_lowercase().contains("deprecated"));
 
     let file = site.cluster.folder.join("policies.toml");
-    fs::write(&file, policies().replace("\"default\"", "\"other\"")).unwrap();
+    fs::write(&file, policies_named("other")).unwrap();
     until_status(&client, 200);
     site.cluster.until_logged(0, "policies are gone", 1);
     fs::write(&file, policies()).unwrap();
@@ -425,6 +425,13 @@ fn policies() -> String {
         ("limit = 100", "limit = 1000000"),
     ];
     edit(guide_block("Common setup", 0), &replacements) + include_str!("proxies/limits.toml")
+}
+
+/// The same limits in another policy.
+fn policies_named(name: &str) -> String {
+    policies()
+        .replace("\"default\"", &format!("'{name}'"))
+        .replace("[[limit]]", &format!("[[limit]]\npolicy = '{name}'"))
 }
 
 /// The options of a single node.

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fs, path::Path};
 
 use super::{
-    LOGIN, options, policies,
+    LOGIN, options, policies, policies_named,
     process::{Proxy, Timeouts},
     recipe::{Recipe, edit, guide_block},
     service::Service,
@@ -92,7 +92,8 @@ fn the_guides_steps_limit_a_site() {
             &[("https://example.com/", &site)],
         );
         let printed = host.run(&tap);
-        assert!(printed.contains("ok: "), "{recipe:?}: {printed}");
+        let checks = printed.matches("per-ip: admits").count();
+        assert_eq!(checks, 3, "{recipe:?}: {printed}");
 
         let client = proxy.client(2);
         for _ in 0..100 {
@@ -109,10 +110,7 @@ fn the_guides_steps_limit_a_site() {
 #[ignore = "needs nginx"]
 fn a_recipe_and_its_policy_need_not_be_of_one_release() {
     let service = Service::start();
-    let former = policies()
-        .replace("\"default\"", "\"api\"")
-        .replace("[[limit]]", "[[limit]]\npolicy = 'api'");
-    for policies in [policies(), former] {
+    for policies in [policies(), policies_named("api")] {
         let cluster = Dev::start(&options(&policies));
         let [former, current] = ["forward-auth/api", "forward-auth/default"].map(|url| {
             let setup = Recipe::Nginx.setup().replace("forward-auth/default", url);

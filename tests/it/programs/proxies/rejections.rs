@@ -3,7 +3,7 @@
 use std::{fs, process::Command};
 
 use super::{
-    DEADLINE, LOGIN, address_of, options, policies,
+    DEADLINE, LOGIN, address_of, options, policies, policies_named,
     process::Proxy,
     recipe::{Recipe, Setup},
     service::Service,
@@ -45,7 +45,7 @@ pub(super) fn admits_a_rejected_check(recipe: Recipe) {
     closed.client(2).expect(429, LOGIN, &[]);
 
     let file = cluster.folder.join("policies/site.toml");
-    fs::write(&file, policies().replace("\"default\"", "\"other\"")).unwrap();
+    fs::write(&file, policies_named("other")).unwrap();
     assert_undecided();
     until_cause_is_logged(recipe, &open, "policy");
 
@@ -172,8 +172,7 @@ fn no_target_changes_the_checks_policy_or_options() {
 #[test]
 #[ignore = "needs nginx"]
 fn nginx_tries_the_next_node_and_marks_none_down() {
-    let only_other = policies().replace("\"default\"", "\"other\"");
-    let first = Dev::start(&options(&only_other));
+    let first = Dev::start(&options(&policies_named("other")));
     let second = Dev::start(&options(&policies()));
     let service = Service::start();
     let backup = format!("server {} backup max_fails=0;", address_of(&second, 0));
