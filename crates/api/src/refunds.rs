@@ -27,7 +27,7 @@ pub(crate) struct FreeRedirect {
 }
 
 impl FreeRedirect {
-    /// `None` unless a limit matches the request only through its trailing slash. `target` is as the end user sent it.
+    /// `None` unless a limit [refunds](tollgate_limit::Limit::refunds_redirect) it. `target` is as the end user sent it.
     pub(crate) fn of(
         policy: &Policy,
         attributes: &Attributes<'_>,
@@ -44,7 +44,9 @@ impl FreeRedirect {
         paths.dedup();
         // Spaces and commas separate the words and the entries of the header.
         paths.retain(|path| {
-            path.starts_with('/') && path.bytes().all(|it| it.is_ascii_graphic() && it != b',')
+            path.starts_with('/')
+                && *path != "/"
+                && path.bytes().all(|it| it.is_ascii_graphic() && it != b',')
         });
         let responses = paths.into_iter().flat_map(|path| {
             let (stem, slash) = path

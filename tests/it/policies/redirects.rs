@@ -35,6 +35,49 @@ fn wanted_reports(dev: &Dev, reading: &str, target: &str) -> String {
 }
 
 #[test]
+fn a_key_cost_or_tier_that_ignores_the_slash_refunds_its_redirect_too() {
+    let policies = "limit = [
+        { name = 'page', key = ['path'], match.method = 'POST', except.path = '/x/*', limit = 99, window = '1h' },
+        { name = 'cost', cost = { by = 'route', values = { '/x/export/' = 25, '/x/e{rest}' = 2 }, default = 1 }, limit = 9999, window = '1h' },
+        { name = 'tier', limit = { by = 'path', values = { '/x/tier' = 50 }, default = 99 }, window = '1h' },
+    ]";
+    let dev = Dev::start(&DevOptions {
+        nodes: 1,
+        policies,
+        more: &PATIENT,
+    });
+    let express = "case=ignore, trailing-slash=ignore";
+    for (target, reading, expected) in [
+        (
+            "/docs",
+            express,
+            "refund page 301/docs/ 307/docs/ 308/docs/",
+        ),
+        ("/docs/", express, "refund page 301/docs 307/docs 308/docs"),
+        ("/docs", "head=get", ""),
+        ("/", express, ""),
+        (
+            "/x/export",
+            "head=get",
+            "refund cost 301/x/export/ 307/x/export/ 308/x/export/",
+        ),
+        (
+            "/x/tier/",
+            "head=get",
+            "refund tier 301/x/tier 307/x/tier 308/x/tier",
+        ),
+        ("/x/tier", "head=get", ""),
+        ("/x/other", "head=get", ""),
+    ] {
+        assert_eq!(
+            wanted_reports(&dev, reading, target),
+            expected,
+            "{target} {reading}"
+        );
+    }
+}
+
+#[test]
 fn only_a_limit_that_needs_the_trailing_slash_refunds_its_redirect() {
     let dev = Dev::start(&DevOptions {
         nodes: 1,

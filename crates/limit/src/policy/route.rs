@@ -178,6 +178,12 @@ impl Routes {
         matching.next().map(|template| template.text.as_str())
     }
 
+    /// The first template that matches this path.
+    pub(super) fn first_for(&self, path: &str, case: Case) -> Option<&str> {
+        let first = self.matching_any([path], case).next();
+        first.map(|template| template.text.as_str())
+    }
+
     /// The templates that match any of these paths, in order.
     fn matching_any(
         &self,

@@ -31,7 +31,9 @@ use crate::{
             compile_algorithm, compile_ban, validate_attribute_name, validate_shared_settings,
         },
     },
-    request::{AttributeRules, Attributes, ascii_lowercase, parse_address},
+    request::{
+        AttributeRules, Attributes, ascii_lowercase, parse_address, path::toggle_trailing_slash,
+    },
     rule::{Ban, Enforcement, Rule, bucket_ceiling},
 };
 
@@ -147,8 +149,12 @@ impl Tiers {
 
     /// The attribute that selects the tier.
     pub(super) fn attribute(&self) -> Option<&str> {
+        self.listed().map(TierMap::attribute)
+    }
+
+    pub(super) fn listed(&self) -> Option<&TierMap<Tier>> {
         match self {
-            Self::ByAttribute { listed, .. } => Some(listed.attribute()),
+            Self::ByAttribute { listed, .. } => Some(listed),
             Self::One(_) | Self::Exempt => None,
         }
     }
@@ -490,6 +496,28 @@ impl<T: Copy> TierMap<T> {
             entries.extend(spellings.filter_map(|it| entry(&it)));
         }
         entries
+    }
+
+    /// Whether a check's path can select the entry.
+    pub(super) fn compares_paths(&self) -> bool {
+        self.routes.is_some() || self.reader.kind == ValueKind::Path
+    }
+
+    /// Whether the check's path selects another entry once its trailing slash is added or removed.
+    pub(super) fn depends_on_slash(&self, attributes: &Attributes<'_>) -> bool {
+        let routes = self.routes_for(attributes);
+        let reader = routes.map_or(&self.reader, |routes| &routes.path);
+        if Case::of_any_router(reader, attributes) == Case::Sensitive {
+            return false;
+        }
+        let entry = |path: &str| match routes {
+            Some(routes) => self.entry_of_template(routes.first_for(path, Case::Ignored)?),
+            None => self.by_lowercase.get(&*ascii_lowercase(path)),
+        };
+        reader.canonical_value(attributes).is_some_and(|path| {
+            entry(&toggle_trailing_slash(&path))
+                .is_some_and(|other| entry(&path).is_none_or(|own| !std::ptr::eq(own, other)))
+        })
     }
 
     /// The check's entry, or else `default`. If route templates select it, an ambiguous path gets the lowest candidate.

@@ -10,7 +10,10 @@ use std::ops::RangeInclusive;
 
 use super::Limit;
 use crate::{
-    policy::spec::{AlgorithmSpec, Amount, Counted, LimitSpec, SpecError},
+    policy::{
+        spec::{AlgorithmSpec, Amount, Counted, LimitSpec, SpecError},
+        tiers::TierMap,
+    },
     request::{AMBIGUOUS_PATH, Attributes},
     rule::Algorithm,
 };
@@ -95,17 +98,48 @@ impl Limit {
                 Algorithm::Concurrency(_) | Algorithm::LeakyBucket(_)
             )
         });
-        is_refundable && !self.counts_responses() && self.matcher().compares_paths()
+        let compares_paths = self.matcher().compares_paths()
+            || self.counts_by_path()
+            || self
+                .cost_tiers
+                .as_ref()
+                .is_some_and(|it| it.listed.compares_paths())
+            || self
+                .rules
+                .tiers
+                .listed()
+                .is_some_and(TierMap::compares_paths);
+        is_refundable && !self.counts_responses() && compares_paths
     }
 
-    /// Whether it matches a request only with the path's trailing slash added or removed, so that a redirect to that
-    /// form costs nothing.
+    /// Whether it takes a request for the same one with the path's trailing slash added or removed: in `match`, in its key,
+    /// or for its cost or tier. A redirect to that form then costs nothing.
     #[must_use]
     pub fn refunds_redirect(&self, attributes: &Attributes<'_>) -> bool {
+        let folds_key = || {
+            self.counts_by_path()
+                && attributes
+                    .folding_router()
+                    .is_some_and(|it| it.ignores_trailing_slash)
+        };
         self.may_refund_redirects()
             && self.matches(attributes)
-            && !self.matcher().matches_with_own_slash(attributes)
             && attributes.value(AMBIGUOUS_PATH).is_none()
+            && (!self.matcher().matches_with_own_slash(attributes)
+                || folds_key()
+                || self
+                    .cost_tiers
+                    .as_ref()
+                    .is_some_and(|it| it.listed.depends_on_slash(attributes))
+                || self
+                    .rules
+                    .tiers
+                    .listed()
+                    .is_some_and(|it| it.depends_on_slash(attributes)))
+    }
+
+    fn counts_by_path(&self) -> bool {
+        self.key_parts().flatten().any(|name| name == "path")
     }
 
     /// Its entry in `Tollgate-Report`, such as `refund quota 5xx 422`.
