@@ -249,7 +249,7 @@ class Limiter {
   }
 
   /**
-   * Refunds the limits that list the response's status in `refund_statuses`, once. The response does not wait for that.
+   * Refunds the limits that list the response's status in `refund_statuses`, once. Only a redirect waits for that.
    * @param {import('node:http').IncomingMessage} request
    * @param {any} response
    * @param {import('..').Decision} decision
@@ -264,7 +264,14 @@ class Limiter {
       return this.#refund(decision, entries, isSlow, status, redirect);
     };
     response[checks].refunders.push(refund);
-    onStatus(response, refund);
+    /** @type {Promise<void> | undefined} */
+    let refunding;
+    onStatus(response, (status, redirect) => {
+      const isFree = redirect !== status && entries.some((entry) => entry.split(' ').includes(`${redirect}`));
+      const refunded = refund(status, redirect);
+      if (isFree) refunding = refunded;
+    });
+    if (entries.some((entry) => entry.includes('/'))) delayRedirect(response, () => refunding);
     // The server's own listener comes first, and closes the connection unless the application handles the event.
     const onTimeout = () => socket.destroyed && this.#refund(decision, entries, isSlow, ...TIMEOUT_STATUSES);
     socket.on?.('timeout', onTimeout);
@@ -362,7 +369,7 @@ function setHeadersIfStrictest(response, earlier, decision) {
  * Calls `listener` once, when the handler responds. Events would not do: after an end user has disconnected, Node.js
  * emits none, and may skip `writeHead`.
  * @param {import('node:http').ServerResponse} response
- * @param {(status: number) => void} listener
+ * @param {(status: number, redirect: number | string) => void} listener
  */
 function onStatus(response, listener) {
   let isKnown = false;
@@ -381,6 +388,22 @@ function onStatus(response, listener) {
       return result;
     };
   }
+}
+
+/**
+ * Ends a redirect only after its refund, which the client's next request would otherwise overtake.
+ * @param {import('node:http').ServerResponse} response
+ * @param {() => Promise<void> | undefined} refunding
+ */
+function delayRedirect(response, refunding) {
+  const { end } = response;
+  response.end = function (...values) {
+    if (!this.headersSent && this.hasHeader('location')) this.writeHead(this.statusCode);
+    const refunded = refunding();
+    if (!refunded) return end.apply(this, values);
+    refunded.then(() => end.apply(this, values)).catch((error) => this.destroy(error));
+    return this;
+  };
 }
 
 function refuse(response, { status, error, message, page }) {

@@ -15,7 +15,7 @@ const express = require('express');
 const { rateLimit, withRateLimit } = require('tollgate-ratelimit');
 
 const cases = require('../../cases.json');
-const { firstLine, startCluster, until } = require('./support/cluster');
+const { firstLine, startCluster } = require('./support/cluster');
 const { deadUrl, jsonResponse, listen, newClient, send, startMock } = require('./support/servers');
 
 const POLICIES = `${cases.policies.join('\n')}
@@ -190,6 +190,21 @@ test('an inline limit without a valid window is rejected at once', () => {
   }
 });
 
+test('a client that follows a redirect at once never overtakes its refund', async (t) => {
+  const handler = (request, response) => {
+    if (request.url === '/login/') Object.assign(response, { statusCode: 307 }).setHeader('location', '/login');
+    response.end();
+    assert.ok(response.headersSent);
+  };
+  const client = newClient(t, cluster.urls);
+  const port = await listen(t, http.createServer(withRateLimit(handler, { client, policy: 'login' })));
+  for (let round = 0; round < 50; round++) {
+    const headers = { 'x-case': randomUUID() };
+    const response = await fetch(`http://127.0.0.1:${port}/login/`, { method: 'POST', headers });
+    assert.deepEqual([response.redirected, response.status], [true, 200]);
+  }
+});
+
 for (const { target, status, location, then } of cases.redirects) {
   test(`a ${status} from ${target} to ${location} is ${then === 200 ? 'refunded' : 'charged'}`, async (t) => {
     const redirect = (_, response) => response.writeHead(status, { location }).end();
@@ -198,7 +213,6 @@ for (const { target, status, location, then } of cases.redirects) {
     const id = randomUUID();
     assert.equal((await send(port, { method: 'POST', target, headers: [['X-Case', id]] })).status, status);
     const login = { 'header.x-case': id, method: 'POST', path: '/login' };
-    // The refund is sent in the background.
-    await until(async () => (await client.check(login, { policy: 'login', peek: true })).allowed === (then === 200));
+    assert.equal((await client.check(login, { policy: 'login', peek: true })).allowed, then === 200);
   });
 }
