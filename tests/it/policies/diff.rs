@@ -225,6 +225,29 @@ fn an_edit_within_a_policy_fails_only_if_a_quota_or_ban_would_be_lost() {
     host.assert_rejects("policies diff old.toml new.toml", "new.toml:1");
 }
 
+#[test]
+fn a_setting_that_reads_a_key_differently_restarts_some_counts() {
+    let host = Host::new();
+    for (key, setting) in [
+        ("path", "exact_paths = true"),
+        ("header.x-api-key", "repeated = 'first'"),
+        ("query.id", "repeated = 'last'"),
+    ] {
+        for (key, code, fate) in [(key, 1, "some counts restart"), ("ip", 0, "counts kept")] {
+            let old = POLICIES.replace("'ip'", &format!("'{key}'"));
+            host.write("new.toml", format!("{old}[attributes]\n{setting}"));
+            host.write("old.toml", old);
+            let said = diff(&host, "old.toml new.toml", code);
+            assert!(said.contains(fate), "{said}");
+            assert_eq!(
+                said.contains("blocks of"),
+                key == "header.x-api-key",
+                "{said}"
+            );
+        }
+    }
+}
+
 const API: &str = "[[limit]]\npolicy = 'api'\nname = 'rate'\nlimit = 0\nwindow = '1m'\n";
 const API_OFF: &str = "[[policy]]\nname = 'api'\n";
 

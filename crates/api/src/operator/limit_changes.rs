@@ -42,7 +42,7 @@ pub struct LimitOutline {
     pub is_quota: bool,
     /// The route templates in `match`, in order; `null` before 0.12.0.
     pub templates: Option<Vec<String>>,
-    /// Its policy's `ignore_case` and `trim`, each entry as `SETTING of ATTRIBUTE`.
+    /// Its policy's `ignore_case` and `trim`, and `repeated` for its key, each as `SETTING of ATTRIBUTE`.
     #[serde(default)]
     pub folds: BTreeSet<String>,
 }
@@ -126,11 +126,17 @@ impl LimitOutline {
             .iter()
             .map(|name| format!("ignore_case of {name}"));
         let trim = rules.trim.iter().map(|name| format!("trim of {name}"));
+        // It cuts a credential at its commas, so the mask changes.
+        let repeated = limit
+            .description()
+            .settings
+            .keys()
+            .filter(|name| name.starts_with("repeated of "));
         let mut templates = Vec::from_iter(limit.route_templates().map(str::to_owned));
         templates.dedup();
         Self {
             templates: Some(templates),
-            folds: ignore_case.chain(trim).collect(),
+            folds: ignore_case.chain(trim).chain(repeated.cloned()).collect(),
             name: format!("{}/{}", limit.policy(), limit.name()),
             key: limit
                 .key_parts()
@@ -163,7 +169,9 @@ impl LimitOutline {
         self.folds.clone_from(&new.folds);
         for (name, value) in &new.settings {
             let is_hash = value.starts_with(HASHED_SETTING) && self.settings.contains_key(name);
-            if is_hash || name.starts_with("ignore_case of route.") {
+            let is_new = name.starts_with("ignore_case of route.")
+                || (name.starts_with("repeated of ") && value == "first");
+            if is_hash || is_new {
                 self.settings.insert(name.clone(), value.clone());
             }
         }

@@ -19,7 +19,7 @@ pub(super) struct OverrideRisk {
     has_other_key: bool,
     /// The key attributes that some callers no longer count by, each with the value concerned, or `None` for all.
     replaced: BTreeSet<(String, Option<String>)>,
-    /// The attributes, in lower case, whose `ignore_case` or `trim` has changed.
+    /// The attributes, in lower case, whose `ignore_case`, `trim` or `repeated` has changed.
     refolded: BTreeSet<String>,
     /// The templates that the policy has lost.
     pub(super) dropped_templates: Vec<String>,

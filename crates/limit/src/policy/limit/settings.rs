@@ -168,6 +168,7 @@ impl Settings {
         }
         let family = name.split('.').next().unwrap_or_default();
         if matches!(family, "path" | "route") {
+            self.flag(&of("exact_paths"), rules.exact_paths);
             self.flag(&of("raw_path"), rules.raw_path);
             self.flag(&of("ignore_trailing_slash"), rules.ignore_trailing_slash);
             self.flag(&of("ignore_path_parameters"), rules.ignore_path_parameters);
@@ -178,8 +179,7 @@ impl Settings {
             self.flag(&of("normalize_checks"), rules.normalize_checks);
         }
         if matches!(family, "header" | "query" | "cookie") {
-            let repeated = rules.repeated.filter(|it| *it != Repeated::First);
-            self.text(&of("repeated"), repeated.map(repeated_text));
+            self.text(&of("repeated"), rules.repeated.map(repeated_text));
         }
     }
 
