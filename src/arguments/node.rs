@@ -77,6 +77,7 @@ impl NodeArguments {
             http: self.http,
             require_token: self.require_token,
             is_dev: self.dev || self.until_stdin_ends,
+            is_check: self.check,
             quic: self.quic,
             node_id: self.node_id.clone(),
             quic_advertise: self.advertise,

@@ -69,6 +69,9 @@ const GENERATION: &str = "generation";
 const HAD_PEERS: &str = "had_peers";
 const WAS_ACTIVE: &str = "was_active";
 const LONG_LIMITS: &str = "long_limits";
+/// Everything that a node writes. The directory may also hold files that belong in the repository.
+const GIT_RULES: &str = "/.gitignore\n/events/\n/generation\n/had_peers\n/last_good_*\n/lock\n/long_limits\n/node_id\n\
+                         /secret\n/spool/\n/state/\n/token\n/usage/\n/was_active\n/*.new\n";
 
 /// Generations start at the Unix time in milliseconds and only increase, so a stored one must leave room to
 /// grow.
@@ -300,15 +303,7 @@ fn ignore_in_git(directory: &Path) -> io::Result<()> {
     if fs::metadata(&file).is_ok_and(|found| found.len() > 0) {
         return Ok(());
     }
-    // With `data_dir = "."`, the directory also holds files that belong in the repository.
-    let is_shared = fs::read_dir(directory)?.flatten().any(|entry| {
-        entry.file_name() == ".git" || entry.path().extension().is_some_and(|it| it == "toml")
-    });
-    let rules = match is_shared {
-        true => "/secret\n/token\n/state/\n/last_good_*\n",
-        false => "*\n",
-    };
-    fs::write(file, rules)
+    fs::write(file, GIT_RULES)
 }
 
 fn failed(path: &Path, step: &'static str, source: io::Error) -> DataDirError {
@@ -340,23 +335,11 @@ mod tests {
     }
 
     #[test]
-    fn git_ignores_the_nodes_files_and_no_others() {
-        for (present, rules) in [
-            (None, "*\n"),
-            (Some("secret"), "*\n"),
-            (
-                Some("node.toml"),
-                "/secret\n/token\n/state/\n/last_good_*\n",
-            ),
-            (Some(".gitignore"), "own"),
-        ] {
-            let folder = tempfile::tempdir().unwrap();
-            if let Some(name) = present {
-                std::fs::write(folder.path().join(name), "own").unwrap();
-            }
-            let data = DataDir::open(folder.path()).unwrap();
-            assert_eq!(data.read(".gitignore").unwrap().as_deref(), Some(rules));
-        }
+    fn a_directory_keeps_its_own_rules_for_git() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join(".gitignore"), "own").unwrap();
+        let data = DataDir::open(folder.path()).unwrap();
+        assert_eq!(data.read(".gitignore").unwrap().as_deref(), Some("own"));
     }
 
     #[test]

@@ -34,6 +34,8 @@ pub struct NodeOverrides {
     pub require_token: Option<bool>,
     /// Whether `tollgate dev` runs the node.
     pub is_dev: bool,
+    /// Whether the settings are only checked, so that a running node may be the one that they are for.
+    pub is_check: bool,
     /// `TOLLGATE_QUIC`.
     pub quic: Option<SocketAddr>,
     /// `TOLLGATE_NODE_ID`.
@@ -73,6 +75,7 @@ impl NodeOverrides {
             http: or(self.http, "TOLLGATE_HTTP", values::listen)?,
             require_token: or(self.require_token, "TOLLGATE_REQUIRE_TOKEN", boolean)?,
             is_dev: self.is_dev,
+            is_check: self.is_check,
             quic: or(self.quic, "TOLLGATE_QUIC", values::listen)?,
             node_id: or(self.node_id, "TOLLGATE_NODE_ID", values::node_id)?,
             quic_advertise: or(

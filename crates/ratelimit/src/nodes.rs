@@ -2,7 +2,7 @@
 //!
 //! Each node has its own connection, so a rejected call moves on without affecting the others.
 
-use std::{mem::DropGuard, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use tokio::{sync::Notify, time};
 use tollgate_wire::client::{Check, Rejection, Request, Response};
@@ -175,7 +175,7 @@ impl Nodes {
         max_wait: Duration,
     ) -> CallResult {
         let (id, receiver) = link.enqueue(request, true)?;
-        let _cancel = DropGuard::new(id, |id| link.cancel(id));
+        let _cancel = std::mem::DropGuard::new(id, |id| link.cancel(id));
         within(max_wait + link.timeout(), self.response(receiver)).await
     }
 

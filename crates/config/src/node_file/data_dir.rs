@@ -45,7 +45,8 @@ pub(super) fn choose(
     let new = if is_prepared { &beside_file } else { default };
     // This node may have run from flags before, or under 0.11.0, which adopted that directory.
     let of_flags = Path::new(DEFAULTS.data_dir);
-    if has_file && DataDir::was_used(of_flags) && !DataDir::is_held(of_flags) {
+    let is_of_another_node = || !overrides.is_check && DataDir::is_held(of_flags);
+    if has_file && DataDir::was_used(of_flags) && !is_of_another_node() {
         return Err(ConfigError::AmbiguousDataDir {
             used: of_flags.to_owned(),
             new: new.clone(),

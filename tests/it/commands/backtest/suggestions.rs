@@ -323,7 +323,10 @@ fn scanners_get_a_ban_and_move_no_number() {
     );
     let policy = suggest(traffic.log(COMBINED), &[]);
     assert_eq!(numbers(&policy), [600, 60, 600, 100, 600, 20, 10]);
-    assert!(policy.contains("tollgate follow --policy default"), "{policy}");
+    assert!(
+        policy.contains("tollgate follow --policy default"),
+        "{policy}"
+    );
     let scanners = (240..248).map(|first| format!("{first}.0.4.1"));
     assert_eq!(refused_clients(&policy, &traffic), scanners.collect());
 }

@@ -65,6 +65,12 @@ fn a_node_neither_takes_nor_abandons_the_state_in_its_working_directory() {
     for first in ["--config node.toml", "--policies policies.toml"] {
         let host = host_with_two_files();
         assert_eq!(charge_once(&host, first), 1);
+        let running = host.start(first);
+        host.assert_rejects(
+            "node --check --config a/node.toml",
+            "move it to a/tollgate-data",
+        );
+        running.stop();
         host.assert_rejects(
             "node --until-stdin-ends --config a/node.toml",
             "move it to a/tollgate-data",
@@ -74,6 +80,32 @@ fn a_node_neither_takes_nor_abandons_the_state_in_its_working_directory() {
         assert_eq!(charge_once(&host, "--config a/node.toml"), 2);
         assert!(host.logged("a/tollgate-data") > 0);
     }
+}
+
+#[test]
+fn git_ignores_the_nodes_files_and_no_others() {
+    let host = Host::new();
+    fs::create_dir(host.path("data")).unwrap();
+    host.write("data/customers.csv", "");
+    host.write("node.toml", "");
+    host.write("policies.toml", format!("{POLICIES}meter = true"));
+    charge_once(&host, "--config node.toml");
+    let rules = host.read("data/.gitignore");
+    let is_ignored = |name: &str| {
+        rules
+            .lines()
+            .map(|rule| rule.trim_matches('/'))
+            .any(|rule| match rule.split_once('*') {
+                Some((start, end)) => name.starts_with(start) && name.ends_with(end),
+                None => name == rule,
+            })
+    };
+    let names = fs::read_dir(host.path("data"))
+        .unwrap()
+        .map(|it| it.unwrap().file_name().into_string().unwrap());
+    let (ignored, others): (Vec<_>, Vec<_>) = names.partition(|name| is_ignored(name));
+    assert_eq!(others, ["customers.csv"]);
+    assert!(ignored.contains(&"secret".to_owned()), "{ignored:?}");
 }
 
 #[test]
