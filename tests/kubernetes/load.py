@@ -3,13 +3,13 @@
 import itertools
 import random
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Self
 
-from release import LIMIT, Failure, NoResponse, NotSent, Pod, Release, until
+from release import LIMIT, Failure, NoResponse, NotSent, Pod, Release, report, until
 
 WORKERS = 4
 CHECKS_PER_SECOND = 40
@@ -153,3 +153,25 @@ class Load:
     def _log(self, line: str) -> None:
         with (self.release.logs / "checks.log").open("a") as log:
             log.write(f"{datetime.now(UTC):%H:%M:%S.%f} {line}\n")
+
+
+def under_load(release: Release, pods: int, change: Callable[[Load], None]) -> Load:
+    """Sends checks before, during and after a change, and then exhausts their keys."""
+    release.await_one_cluster(pods)
+    with Load(release) as load:
+        load.await_exhausted(10)
+        change(load)
+        release.await_one_cluster(pods)
+        load.await_exhausted(10)
+    load.exhaust(load.keys)
+    report(load.summary())
+    load.await_exact()
+    return load
+
+
+def lost_counts(release: Release, load: Load) -> Iterator[str]:
+    """The cluster must have counted every admission, also a marked one."""
+    for key in load.keys:
+        used = release.get(release.ready()[0], f"/v1/keys?limit=per-user&attr.user={key.name}")["used"]
+        if used < key.admitted or key.unmarked_excess or key.short:
+            yield f"the cluster counts {used} for {key}"

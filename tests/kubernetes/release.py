@@ -14,6 +14,7 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any
 
+HOSTS = 2
 LIMIT = 5
 POLICIES = "".join(
     f'[[limit]]\nname = "per-{key}"\nkey = ["{key}"]\nlimit = {LIMIT}\nwindow = "1h"\nhard = true\n'
@@ -39,6 +40,8 @@ class Pod:
     host: str | None
     address: str | None
     container: str | None
+    image: str
+    cannot_pull: bool
     ready: bool
     terminating: bool
 
@@ -46,6 +49,8 @@ class Pod:
     def parse(cls, pod: dict[str, Any]) -> "Pod":
         status = pod["status"]
         containers = status.get("initContainerStatuses", []) + status.get("containerStatuses", [])
+        specs = pod["spec"].get("initContainers", []) + pod["spec"]["containers"]
+        reasons = {it["state"].get("waiting", {}).get("reason") for it in containers}
         terminating = "deletionTimestamp" in pod["metadata"]
         ready = any(it["type"] == "Ready" and it["status"] == "True" for it in status.get("conditions", []))
         return cls(
@@ -53,6 +58,8 @@ class Pod:
             host=pod["spec"].get("nodeName"),
             address=status.get("podIP"),
             container=next((it.get("containerID") for it in containers if it["name"] == "tollgate"), None),
+            image=next(it["image"] for it in specs if it["name"] == "tollgate"),
+            cannot_pull=bool(reasons & {"ErrImagePull", "ImagePullBackOff"}),
             ready=ready and not terminating,
             terminating=terminating,
         )
@@ -87,13 +94,13 @@ class Release:
         values = (f"replicas={replicas}", "serve=true", *values)
         self._install("service", "tollgate.", *values, policies=policies)
 
-    def install_previous(self, replicas: int, certificates: str) -> None:
-        """Installs the previous release: sidecars, or a DaemonSet if `replicas` is 0."""
+    def install_previous(self, replicas: int, certificates: str, *extra_values: str) -> None:
+        """Installs the previous release: sidecars, or nodes of their own if `replicas` is 0."""
         if not (self.work / "stage/previous").exists():
             raise Failure("set TOLLGATE_PREVIOUS and TOLLGATE_PREVIOUS_CHART")
         self.workload = "deploy/service" if replicas else "ds/tollgate"
         chart, prefix = ("previous", "tollgate.") if replicas else ("previous/charts/tollgate", "")
-        values = [f"replicas={replicas}"] if replicas else []
+        values = [f"replicas={replicas}", *extra_values] if replicas else [*extra_values]
         if certificates == "secret":
             self._install(chart, prefix, *values, tag_suffix="-previous")
             return
@@ -122,9 +129,15 @@ class Release:
         return run("helm", "-n", self.namespace, *arguments)
 
     def install_statefulset(self, values: str, policies: str, replicas: int) -> None:
-        """Also creates the volumes, because the cluster has no provisioner."""
         self.workload = "sts/tollgate"
-        for number in range(replicas):
+        self.create_volumes(replicas)
+        (self.work / "stage/values.yaml").write_text(values)
+        count = f"statefulset.replicas={replicas}"
+        self._install("service/charts/tollgate", "", count, files=("values.yaml",), policies=policies)
+
+    def create_volumes(self, count: int) -> None:
+        """The cluster has no provisioner."""
+        for number in range(count):
             path = self.work / "state" / f"{self.namespace}-{number}"
             path.mkdir()
             path.chmod(0o777)
@@ -132,9 +145,6 @@ class Release:
             volume = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": path.name}, "spec": spec}
             path.with_suffix(".json").write_text(json.dumps(volume))
             self.kubectl("create", "-f", f"{path}.json")
-        (self.work / "stage/values.yaml").write_text(values)
-        count = f"statefulset.replicas={replicas}"
-        self._install("service/charts/tollgate", "", count, files=("values.yaml",), policies=policies)
 
     def _install(
         self,
@@ -313,6 +323,10 @@ class Release:
             for log in self.work.glob(f"state/{pod.host}/log/pods/{self.namespace}_{pod.name}_*/tollgate/*.log"):
                 with suppress(FileExistsError, FileNotFoundError):
                     os.link(log, self.logs / f"{pod.name}.{log.name}")
+
+
+def report(text: str) -> None:
+    print("   " + text.replace("\n", "\n   "))
 
 
 def run(*command: str) -> str:

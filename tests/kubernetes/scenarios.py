@@ -18,13 +18,13 @@ from pathlib import Path
 
 import billing
 import sidecar_faults
-from load import Key, Load
-from release import POLICIES, Failure, Pod, Release, run, until
+import stalls
+from load import Key, Load, lost_counts, under_load
+from release import HOSTS, POLICIES, Failure, Pod, Release, report, run, until
 
 # A scenario yields each expectation that it finds violated, and raises Failure if it cannot go on.
 Problems = Iterator[str]
 
-HOSTS = 2
 SMALL_KEYS_PER_POD = 40_000
 
 
@@ -79,10 +79,7 @@ def small(release: Release, replicas: int = 4) -> Problems:
         release.fill(release.ready()[0], range(first, first + batch))
     load = under_load(release, replicas, lambda _: restart(release, times=1))
     # All pods copy their keys on the same CPUs, so a check can fail over. It must then be marked, and counted.
-    for key in load.keys:
-        used = release.get(release.ready()[0], f"/v1/keys?limit=per-user&attr.user={key.name}")["used"]
-        if used < key.admitted or key.unmarked_excess or key.short:
-            yield f"the cluster counts {used} for {key}"
+    yield from lost_counts(release, load)
     sample = [release.check(release.ready()[0], f"filler-{number}")["used"] for number in range(0, keys, 199)]
     if wrong := len(sample) - sample.count(2):
         yield f"{wrong} of {len(sample)} sampled keys have a wrong count"
@@ -192,20 +189,6 @@ def restart(release: Release, times: int) -> None:
         release.await_rollout()
         report(f"rolled out in {time.monotonic() - start:.0f} s")
         until(lambda old=old: "an old pod is ready" if old & {pod.name for pod in release.ready()} else None)
-
-
-def under_load(release: Release, pods: int, change: Callable[[Load], None]) -> Load:
-    """Sends checks before, during and after a change, and then exhausts their keys."""
-    release.await_one_cluster(pods)
-    with Load(release) as load:
-        load.await_exhausted(10)
-        change(load)
-        release.await_one_cluster(pods)
-        load.await_exhausted(10)
-    load.exhaust(load.keys)
-    report(load.summary())
-    load.await_exact()
-    return load
 
 
 def stays_exact(release: Release, pods: int, change: Callable[[Load], None]) -> Problems:
@@ -327,6 +310,12 @@ SCENARIOS: dict[str, Callable[[Release], Problems]] = {
     "scale": scale,
     "upgrade": upgrade,
     "upgrade-ca": upgrade_external_ca,
+    "undo": stalls.undo_sidecars,
+    "undo-daemonset": partial(stalls.undo_nodes, mode="daemonset"),
+    "undo-statefulset": partial(stalls.undo_nodes, mode="statefulset"),
+    "full-host": stalls.full_host,
+    "one-host": stalls.one_host,
+    "preflight": stalls.preflight,
     "kustomize": kustomize,
     "crash-1": partial(sidecar_faults.crash, replicas=1),
     "crash-3": partial(sidecar_faults.crash, replicas=3),
@@ -338,10 +327,6 @@ SCENARIOS: dict[str, Callable[[Release], Problems]] = {
     "paid-api": billing.paid_api,
     "cold-start": cold_start,
 }
-
-
-def report(text: str) -> None:
-    print("   " + text.replace("\n", "\n   "))
 
 
 def passes(name: str) -> bool:

@@ -1,4 +1,5 @@
 replicas: 1
+image: busybox:local
 # Serves HTTP behind a Service, and checks each request.
 serve: false
 tollgate:

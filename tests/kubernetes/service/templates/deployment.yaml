@@ -20,7 +20,7 @@ spec:
       containers:
         # Starts and stops at once, which leaves the nodes the least time.
         - name: service
-          image: busybox:local
+          image: {{ .Values.image }}
           {{- if .Values.serve }}
           command: [sh, -c, "trap 'exit 0' TERM; httpd -f -p 8080 -h /www & wait"]
           env: {{- include "tollgate.serviceEnv" .Subcharts.tollgate | nindent 12 }}
