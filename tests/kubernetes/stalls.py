@@ -40,7 +40,8 @@ def undo_sidecars(release: Release) -> Iterator[str]:
         await_release(release, load, 3, new_image())
 
         # The same between two revisions of this chart.
-        upgrade("--set=image=busybox:missing", "--set=tollgate.redis.enabled=true,tollgate.redis.tokenSecret=callers")
+        new_volume = "--set=tollgate.redis.enabled=true,tollgate.redis.tokenSecret=callers"
+        upgrade("--force-conflicts", "--set=image=busybox:missing", new_volume)
         await_stall(release, load)
         replace_a_pod(release, load)
         release.helm("rollback", "tollgate", "1")
