@@ -24,7 +24,7 @@ use tollgate_limit::{
     },
 };
 
-use super::{conflict, fold, tombstones, urgency::Urgency};
+use super::{conflict, fold, sum, tombstones, urgency::Urgency};
 use crate::{
     counter::{ClockReading, merge},
     store::{
@@ -144,6 +144,9 @@ pub(super) fn store(shard: &mut Shard, at: ClockReading, incoming: &Incoming<'_>
         // The next check rebuilds the total from the copies. Refunds must then look elsewhere for their charges.
         shard.table.remove_total(id);
         shard.slots.moved_charges.record(at.now, id.key);
+    }
+    if let Some(new) = incoming.counts().filter(|_| old.is_none()) {
+        sum::align_with_larger(shard, at, id, new);
     }
     update_total(shard, at, incoming, old);
     if incoming.is_sum() {

@@ -11,7 +11,7 @@
 
 use smallvec::SmallVec;
 use tollgate_limit::{
-    KeyHash, Nanos, Rule,
+    Algorithm, KeyHash, Nanos, Rule,
     series::{BASELINE_WRITER, SeriesRef},
 };
 
@@ -67,8 +67,7 @@ pub(in crate::store) fn local_usage(
     rule: &Rule,
 ) -> u64 {
     export::local_series(shard, at.now, id).map_or(0, |local| {
-        let sum = Sum::of(&shard.table, at, id, rule, &[local.borrowed()]);
-        counter::CounterUsage::at(rule, sum.as_counter(), sum.clock(at)).used()
+        Sum::of(&shard.table, at, id, rule, &[local.borrowed()]).used(rule, at)
     })
 }
 
@@ -96,6 +95,44 @@ pub(in crate::store) fn materialize(
     };
     sum.insert_as_total(shard, at.now, id, rule, writer);
     shard.slots.may_have_multiple_series = true;
+}
+
+/// Gives a sliding window's total the time slices of a new series that has more units than it.
+///
+/// Say a node admits one check after a restart, and then gets the key's 990 saved units. In the total's own slices, those
+/// would leave up to a slice late, and a client that keeps to its limit would be refused.
+pub(super) fn align_with_larger(
+    shard: &mut Shard,
+    at: ClockReading,
+    id: CounterId,
+    new: SeriesRef<'_>,
+) {
+    let Some(total) = shard.table.total(id) else {
+        return;
+    };
+    let is_window = |rule: &Rule| matches!(rule.algorithm, Algorithm::SlidingWindow(_));
+    let Some((rule, state)) = cell::rule_of(total)
+        .filter(is_window)
+        .zip(total::read(total))
+    else {
+        return;
+    };
+    let used = counter::CounterUsage::at(&rule, state, total::clock(total, at)).used();
+    if Sum::of(&shard.table, at, id, &rule, &[new]).used(&rule, at) <= used {
+        return;
+    }
+    let mut owned = shard.table.series_except(id, new.writer);
+    owned.extend(export::local_series(shard, at.now, id));
+    let mut all: SmallVec<_, 2> = owned.iter().map(OwnedSeries::borrowed).collect();
+    let lead = ClockLead::align_with(&rule, new, false, &mut all);
+    if let Some(total) = shard.table.total_mut(id) {
+        let at = at.ahead_by(lead.as_nanos());
+        total::write_unversioned(total, |state| {
+            merge::build_total(&rule, state, at, &all, &[])
+        });
+        total::set_clock_lead(total, lead);
+    }
+    shard.slots.moved_charges.record(at.now, id.key);
 }
 
 /// Sums a counter's foreign series, and evicts until their total fits. Returns `None` if that evicts all of them.
@@ -239,6 +276,10 @@ impl Sum {
         total::set_includes_foreign(total);
         total::set_clock_lead(total, self.clock_lead);
         total
+    }
+
+    fn used(&self, rule: &Rule, store_clock: ClockReading) -> u64 {
+        counter::CounterUsage::at(rule, self.as_counter(), self.clock(store_clock)).used()
     }
 
     fn clock(&self, store_clock: ClockReading) -> ClockReading {

@@ -209,11 +209,18 @@ impl Pair {
         Ok(())
     }
 
-    /// Verifies that no unit counts longer than `span`, whenever one reaches that age.
-    fn verify_at_most(&self, now: u64, span: u64) -> Result<(), TestCaseError> {
-        let ends = self.history.iter().map(|(time, _)| time + span);
+    /// Verifies the usage from above, whenever a charge or a refund reaches the end of its span.
+    fn verify_at_most(&self, now: u64, spans: Spans) -> Result<(), TestCaseError> {
+        let end = |&(at, units): &(u64, i64)| {
+            at + if units < 0 {
+                spans.refund
+            } else {
+                spans.charge
+            }
+        };
+        let ends = self.history.iter().map(end);
         for time in ends.filter(|end| *end > now).chain([now]) {
-            let live = self.history.iter().filter(|(at, _)| at + span > time);
+            let live = self.history.iter().filter(|entry| end(entry) > time);
             let most: i64 = live.map(|(_, units)| units).sum();
             let counted = self.holder.read(at(time + self.ahead), key(1), &self.rule);
             let counted = counted.map_or(0, |verdict| verdict.used.cast_signed());
@@ -223,8 +230,28 @@ impl Pair {
     }
 }
 
+/// How long after a charge it may still count, and how long its refund must.
+#[derive(Clone, Copy)]
+struct Spans {
+    charge: u64,
+    refund: u64,
+}
+
+impl Spans {
+    fn both(span: u64) -> Self {
+        Self {
+            charge: span,
+            refund: span,
+        }
+    }
+}
+
 /// Leaves out refunds by key, which name no units, and changes of the limit.
-fn stays_within(rule: Rule, span: u64, actions: Vec<(u64, Action)>) -> Result<(), TestCaseError> {
+fn stays_within(
+    rule: Rule,
+    spans: Spans,
+    actions: Vec<(u64, Action)>,
+) -> Result<(), TestCaseError> {
     let mut pair = Pair::new(rule);
     let mut now = WINDOW;
     for (index, (pause, action)) in actions.into_iter().enumerate() {
@@ -236,11 +263,11 @@ fn stays_within(rule: Rule, span: u64, actions: Vec<(u64, Action)>) -> Result<()
             pair.apply(now, action);
         }
         if index % 16 == 0 {
-            pair.verify_at_most(now, span)?;
+            pair.verify_at_most(now, spans)?;
         }
     }
     pair.verify_from(now)?;
-    pair.verify_at_most(now, span)
+    pair.verify_at_most(now, spans)
 }
 
 fn never_counts_less(
@@ -310,10 +337,11 @@ proptest! {
             }
         }
         let slice = WINDOW.div_ceil(slices.into());
-        stays_within(rule(limit, 60, slices), slice * (u64::from(slices) + 1), actions)?;
+        stays_within(rule(limit, 60, slices), Spans::both(slice * (u64::from(slices) + 1)), actions)?;
     }
 
-    /// A refund in a series of its own overlaps two slices of the next store, and takes from the older one.
+    /// A refund in a series of its own overlaps two slices of the next store, and takes from the older one. It
+    /// also leaves the window with that one.
     #[test]
     fn failovers_keep_no_unit_more_than_two_slices_too_long(
         limit in any_limit(),
@@ -321,12 +349,16 @@ proptest! {
         actions in actions(true),
     ) {
         let slice = WINDOW.div_ceil(slices.into());
-        stays_within(rule(limit, 60, slices), slice * (u64::from(slices) + 2), actions)?;
+        let spans = Spans {
+            charge: slice * (u64::from(slices) + 2),
+            refund: slice * (u64::from(slices) - 1),
+        };
+        stays_within(rule(limit, 60, slices), spans, actions)?;
     }
 
     #[test]
     fn handoffs_and_failovers_keep_a_log_exact(limit in any_limit(), actions in actions(true)) {
-        stays_within(log(limit), WINDOW, actions)?;
+        stays_within(log(limit), Spans::both(WINDOW), actions)?;
     }
 
     /// Three writers with unrelated clocks charge and refund at once, and exchange their series at random.
@@ -447,6 +479,30 @@ fn random_traffic_gets_99_percent_of_what_a_log_admits() {
             window * 100 >= log * 99 && window <= log,
             "{limit} at {percent}%: {counts:?}"
         );
+    }
+}
+
+/// As after a restart of all nodes, when a check is quicker than the saved counts.
+#[test]
+fn a_steady_client_is_not_refused_if_its_counts_arrive_after_its_next_check() {
+    let (one, gap) = (request(key(1), per_minute(1_000), 1), WINDOW / 990);
+    for ahead in (0..6).map(|second| second * SECOND + 123_456) {
+        let (old, new) = (store_of(1), store_of(2));
+        for turn in 0..3_000 {
+            let now = turn * gap;
+            if turn == 1_501 {
+                let saved = exported(&old, at(now), &SlotSet::all());
+                merge_all(&new, at(now + ahead), &saved);
+            }
+            let (store, local) = if turn < 1_500 {
+                (&old, now)
+            } else {
+                (&new, now + ahead)
+            };
+            let verdict = store.decide(at(local), &one, Mode::Consume);
+            assert!(verdict.is_allowed(), "{ahead} ahead, turn {turn}");
+            assert!(turn <= 1_500 || verdict.used >= 990, "{verdict:?}");
+        }
     }
 }
 
