@@ -51,7 +51,13 @@ fn many_silent_members_keep_their_slots_for_a_while() {
             rig.network()
                 .block_both(Seat(one).address(), Seat(other).address());
         }
-        sleep(Duration::from_secs(2)).await;
+        // The guarantee counts from a check. An idle node of this cluster takes up to 2.5 s.
+        let checks = async {
+            for number in 0..10 {
+                ask(&entry, &[("user", &format!("new{number}"))], 1).await;
+            }
+        };
+        tokio::join!(checks, sleep(Duration::from_secs(2)));
         assert!(entry.status().minority, "patience must not delay the marks");
         sleep(Duration::from_secs(3)).await;
         rig.network().heal_all();

@@ -6,7 +6,7 @@ use tokio::{
     task::JoinSet,
     time::{advance, sleep},
 };
-use tollgate_limit::{Action, DecidedBy};
+use tollgate_limit::{Action, DecidedBy, Nanos};
 use tollgate_sim::LinkConditions;
 
 use crate::{
@@ -20,6 +20,8 @@ const PAUSE: Duration = Duration::from_secs(3);
 /// For this long after the pause, owners may lack some counts.
 const RECOVERY_MS: u64 = 600;
 const USERS: usize = 3_000;
+/// For this long, the guarantees let a node that was declared down in the pause count too little.
+const REJOIN: Nanos = Nanos::from_millis(100);
 
 /// An owner that does not have the counts yet must not acknowledge a refund as applied.
 #[test]
@@ -81,15 +83,28 @@ fn a_resumed_owner_counts_on_from_its_own_fallback() {
             let (owner, user) = (&cluster.nodes[ENTRY], cluster.value_at(ENTRY, "user", 0));
             let values = [("user", user.as_str())];
             ask(owner, &values, 5).await;
+            let generation = owner.view().identity.generation;
             advance(Duration::from_millis(pause_ms)).await;
-            let mut deciders = Vec::new();
+            let (mut deciders, mut returned_at) = (Vec::new(), None);
             for used in 6..6 + 3_000 / period_ms {
                 let decision = ask(owner, &values, 1).await;
-                deciders.push(decision.limits[0].decider.reported());
+                let (decider, counted) = (
+                    decision.limits[0].decider.reported(),
+                    decision.limits[0].verdict.used,
+                );
+                deciders.push(decider);
                 deciders.dedup();
-                assert_eq!(
-                    decision.limits[0].verdict.used, used,
-                    "{pause_ms} ms: {deciders:?}"
+                // Until such a node has its slots back, a peer decides without the fallback's charges.
+                let may_lag = decider == DecidedBy::Owner
+                    && owner.now()
+                        < returned_at
+                            .get_or_insert_with(|| owner.now())
+                            .saturating_add(REJOIN)
+                    && owner.view().identity.generation != generation
+                    && decision.is_degraded();
+                assert!(
+                    counted == used || (may_lag && counted < used),
+                    "{pause_ms} ms: {counted} of {used}, {deciders:?}"
                 );
                 sleep(Duration::from_millis(period_ms)).await;
             }

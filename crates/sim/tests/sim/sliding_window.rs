@@ -77,10 +77,10 @@ impl Client {
         ]
     }
 
-    /// Skips its turn while no node is ready.
-    async fn run(self, rig: Rig, key: String, start: Instant, end: Instant) {
+    /// Skips its turn while no node is ready. Returns when it got degraded admissions, which the limit does not bound.
+    async fn run(self, rig: Rig, key: String, start: Instant, end: Instant) -> Vec<Instant> {
         let name = format!("per-{}", self.limit);
-        let mut admitted = Vec::new();
+        let (mut admitted, mut degraded) = (Vec::new(), Vec::new());
         let turns = (0..).map(|turn| (turn, start + self.period * turn));
         for (turn, due) in turns.take_while(|(_, due)| *due < end) {
             sleep_until(due).await;
@@ -98,7 +98,9 @@ impl Client {
                     start.elapsed(),
                     decision.limits[0].verdict
                 );
-                if decision.is_allowed() {
+                if decision.is_allowed() && decision.is_degraded() {
+                    degraded.push(due);
+                } else if decision.is_allowed() {
                     admitted.push((due, Instant::now()));
                 }
             }
@@ -114,11 +116,13 @@ impl Client {
             self.keeps_to_limit || most == self.limit,
             "{most}: {self:?}"
         );
+        degraded
     }
 }
 
 /// Runs all clients at phases that depend on the seed, while `restart` runs in the second of four windows.
-fn through(seed: u32, restart: impl AsyncFnOnce(&Rig)) {
+/// Admissions may be degraded only for `restore` from the first such one.
+fn through(seed: u32, restore: Duration, restart: impl AsyncFnOnce(&Rig)) {
     const LIMITS: [u32; 4] = [1, 5, 100, 1_000];
     let limits =
         LIMITS.map(|units| limit(&format!("per-{units}"), units.into(), window(WINDOW.into())));
@@ -134,14 +138,19 @@ fn through(seed: u32, restart: impl AsyncFnOnce(&Rig)) {
         }
         sleep(WINDOW * 3 / 2 + Duration::from_millis((seed * 1_371).into())).await;
         restart(rig).await;
-        clients.join_all().await;
+        let mut degraded = clients.join_all().await.concat();
+        degraded.sort();
+        assert!(
+            degraded.iter().all(|at| *at < degraded[0] + restore),
+            "{degraded:?}"
+        );
     });
 }
 
 #[test]
 fn a_rolling_restart_neither_exceeds_a_limit_nor_refuses_within_it() {
     for seed in 1..=2 {
-        through(seed, async |rig| {
+        through(seed, Duration::ZERO, async |rig| {
             for seat in SEATS {
                 rig.leave(seat).await;
                 rig.start(seat).unwrap();
@@ -152,9 +161,10 @@ fn a_rolling_restart_neither_exceeds_a_limit_nor_refuses_within_it() {
 }
 
 #[test]
-fn a_restart_of_all_nodes_neither_exceeds_a_limit_nor_refuses_within_it() {
+fn a_restart_of_all_nodes_neither_exceeds_a_limit_unmarked_nor_refuses_within_it() {
     for seed in 1..=2 {
-        through(seed, async |rig| {
+        // These clients do not wait for the saved counts, as those of a real node do.
+        through(seed, Duration::from_millis(250), async |rig| {
             rig.leave_all().await;
             rig.start_all(3).unwrap();
             rig.settle(PATIENCE).await.unwrap();
