@@ -116,7 +116,7 @@ impl Startup {
         let config = NodeConfig {
             cluster: file.cluster.name.clone(),
             hash_key: file.cluster.hash_key,
-            node: node.clone(),
+            node,
             weight: file.weight,
             peer_address: file.quic.advertise,
             api_address: file.http.advertise,

@@ -2,18 +2,21 @@
 
 use tollgate_config::{DataDir, Listener, ListenerTls, NodeSettings};
 use tollgate_limit::{DEFAULT_POLICY, RECIPE_POLICY};
+use tollgate_node::TokioClock;
 
 use super::{
     credentials, events, protocols::Protocols, saved_state, seed, sockets, unsaved_id,
     with_data_dir,
 };
-use crate::{StartError, reload::TlsListeners, service::MeterObstacle};
+use crate::{
+    StartError, reload::TlsListeners, service::MeterObstacle, warnings::certificate_invalidity,
+};
 
 /// What an operator should know before a node restarts with some settings.
 #[derive(Debug)]
 pub struct Preflight {
-    /// What stops a start, in the order in which a start meets it. Files that a node would replace with their last good
-    /// versions come last.
+    /// What stops a start, in the order in which a start meets it. Then come the files that a node would replace with their
+    /// last good versions, and the certificates that callers would refuse.
     pub problems: Vec<StartError>,
     /// The changelog's upgrade steps whose conditions are in the files.
     pub upgrade_steps: Vec<String>,
@@ -54,10 +57,27 @@ impl Preflight {
                 .into_iter()
                 .filter_map(Result::err)
                 .chain(rejected)
+                .chain(invalid_certificates(&file))
                 .collect(),
             upgrade_steps: upgrade_steps(&file),
         }
     }
+}
+
+/// A running node keeps its previous certificate, so callers would meet these only after the restart.
+fn invalid_certificates(file: &NodeSettings) -> impl Iterator<Item = StartError> {
+    Listener::ALL.into_iter().filter_map(|listener| {
+        let lifetime = ListenerTls::of(file, listener)?
+            .read()
+            .ok()?
+            .lifetime()
+            .ok()?;
+        let problem = certificate_invalidity(lifetime, TokioClock::system_unix_seconds())?;
+        Some(StartError::Invalid(format!(
+            "{}.certificate {problem}",
+            listener.table()
+        )))
+    })
 }
 
 fn upgrade_steps(file: &NodeSettings) -> Vec<String> {
@@ -70,7 +90,7 @@ fn upgrade_steps(file: &NodeSettings) -> Vec<String> {
         ));
     }
     let policies = &file.policies.policies;
-    if policies.policy(RECIPE_POLICY).is_some() && policies.iter().nth(1).is_some() {
+    if policies.policy(RECIPE_POLICY).is_some() {
         steps.push(format!(
             "the proxy recipes now check the policy {DEFAULT_POLICY:?}; when you merge a new recipe, keep \
              {RECIPE_POLICY:?} in its URL"

@@ -4,7 +4,11 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
+    time::Duration,
 };
+
+use tollgate_limit::NodeId;
+use tollgate_node::certificates::{Authority, Pem, Validity};
 
 use super::{Host, POLICIES, text};
 
@@ -87,6 +91,23 @@ fn it_lists_independent_problems_together() {
 }
 
 #[test]
+fn it_fails_for_a_listeners_certificate_that_has_expired() {
+    let host = Host::new();
+    host.run("certs init --cluster shop");
+    let authority = Authority::from_pem(&Pem {
+        certificate: host.read("authority.pem"),
+        key: host.read("authority.key"),
+    });
+    let day_of_1970 = Validity::new(1000, Duration::from_secs(86_400));
+    let name = NodeId::new("localhost").unwrap();
+    let pem = authority.unwrap().issue_node(&name, day_of_1970).unwrap();
+    host.write("pem", pem.certificate);
+    host.write("key", pem.key);
+    host.write("node.toml", "http.certificate = 'pem'\nhttp.key = 'key'");
+    host.assert_rejects(CHECK, "http.certificate or its issuer expired on");
+}
+
+#[test]
 fn two_listeners_cannot_share_a_port() {
     let host = Host::new();
     host.write("node.toml", format!("redis.listen = '{}'", host.http));
@@ -142,7 +163,7 @@ fn it_prints_the_upgrade_steps_that_the_files_call_for() {
         policies("[attributes]\nignore_case = []"),
         policies("[[policy]]\nname = 'default'\nattributes.ignore_trailing_slash = false"),
     );
-    let two = policies("[[policy]]\nname = 'api'");
+    let api = policies("policy = 'api'");
     let exact = format!("{case}\nexact_paths = true");
     for (files, expected) in [
         (vec![], None),
@@ -153,7 +174,7 @@ fn it_prints_the_upgrade_steps_that_the_files_call_for() {
         ),
         (vec![("policies.toml", &slash)], Some("exact_paths = true")),
         (vec![("policies.toml", &exact)], None),
-        (vec![("policies.toml", &two)], Some("proxy recipes")),
+        (vec![("policies.toml", &api)], Some("proxy recipes")),
         (
             vec![("policies.toml", &block), ("list", "10.0.0.0/8\n")],
             Some(r#"match.ip = ["10.0.0.0/8"]"#),
