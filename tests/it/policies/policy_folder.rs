@@ -308,7 +308,7 @@ fn a_scoped_token_compares_only_its_own_policies() {
 
 /// `.ci/long` selects tests by this module's name.
 mod upgrade {
-    use super::{Dev, DevOptions, PATIENT, assert_exit, policy, restart_with, teams};
+    use super::{Dev, DevOptions, PATIENT, json, policy, restart_with, teams, until_state};
     use crate::harness::{previous_release, tollgate};
 
     #[test]
@@ -323,9 +323,17 @@ mod upgrade {
         let folder = teams(2);
         cluster.program = tollgate().get_program().into();
         restart_with(&mut cluster, &format!("policies = {:?}", folder.path()));
-        for node in &cluster.nodes {
-            let expect = format!("status --to {} --expect . --wait 60s", node.http);
-            assert_exit(folder.path(), &expect, 0, "");
+        // Fingerprints compare only within a release, so the shared counters show it.
+        for (node, policy) in [(0, "t0"), (1, "t0"), (1, "t1")] {
+            let check = json!({"policy": policy}).to_string();
+            assert!(
+                cluster
+                    .node(node)
+                    .post("/v1/check", check)
+                    .unwrap()
+                    .is_allowed()
+            );
         }
+        until_state(&cluster, &[("t0", Some(3)), ("t1", Some(4))], &[]);
     }
 }

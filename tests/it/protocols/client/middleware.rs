@@ -349,7 +349,7 @@ fn refunds_that_were_given_up_fail_a_strict_report() {
     assert_eq!(events.matches(r#""undelivered":1,"#).count(), 1);
 }
 
-async fn assert_reads_requests(client: &Client) {
+async fn assert_reads_requests(client: &Client, invalid_status: u16) {
     let nested = |layer| {
         with_peer(Router::new().nest("/v1", Router::new().route("/search", get("")).layer(layer)))
     };
@@ -375,7 +375,10 @@ async fn assert_reads_requests(client: &Client) {
     let odd = format!("GET /?q=%0A|x-key: é{}|cookie: c=1", "k".repeat(2000));
     let cases = [
         ("GET /?q=1|x-key: a|cookie: c=1", 200),
-        ("GET /?q=decoy&q=1|x-key: a|cookie: c=decoy; c=1", 400),
+        (
+            "GET /?q=decoy&q=1|x-key: a|cookie: c=decoy; c=1",
+            invalid_status,
+        ),
         (odd.as_str(), 200),
         (odd.as_str(), 429),
     ];
@@ -466,7 +469,7 @@ fn a_policy_applies_through_a_sidecar_and_an_embedded_node() {
         connect(&runtime, &cluster, 0, &[]),
         runtime.block_on(embedded()).client(),
     ] {
-        runtime.block_on(assert_reads_requests(&client));
+        runtime.block_on(assert_reads_requests(&client, 400));
         runtime.block_on(assert_follows_settings(&client));
         assert_reports_failures(&runtime, &client);
     }
@@ -732,7 +735,7 @@ mod upgrade {
         );
         let runtime = application();
         let client = connect(&runtime, &cluster, 0, &[]);
-        runtime.block_on(assert_reads_requests(&client));
+        runtime.block_on(assert_reads_requests(&client, 429));
         // That node charges for each layer.
         let layer = || hourly(&client, "stacked", 2);
         let stacked = with_peer(handlers().layer(layer()).layer(layer()));

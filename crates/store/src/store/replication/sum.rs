@@ -128,7 +128,7 @@ pub(super) fn align_with_larger(
     if let Some(total) = shard.table.total_mut(id) {
         let at = at.ahead_by(lead.as_nanos());
         total::write_unversioned(total, |state| {
-            merge::build_total(&rule, state, at, &all, &[])
+            merge::build_total(&rule, state, at, &all, &[]);
         });
         total::set_clock_lead(total, lead);
     }
