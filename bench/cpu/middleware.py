@@ -58,7 +58,11 @@ Service = tuple[int, HTTPConnection]
 
 @contextmanager
 def service(
-    name: str, checkout: Path, tower_app: Path | None, cluster: servers.Cluster, settings: str = "FAILURE_STATUSES=401"
+    name: str,
+    checkout: Path,
+    tower_app: Path | None,
+    cluster: servers.Cluster,
+    settings: str = "POLICY=api FAILURE_STATUSES=401",
 ) -> Iterator[Service]:
     node, port, clients = cluster["nodes"][0], servers.free_port(), checkout.resolve() / "clients"
     with tempfile.TemporaryDirectory() as folder:
@@ -68,7 +72,7 @@ def service(
         variables = (
             f"HOME={folder} PORT={port} NODE={node['http']} NODE_QUIC={node['quic']} NODE_DIR={cluster['dir']} "
             f"TOLLGATE_CLIENTS={clients} PYTHONPATH={clients}/python/src:{APPS} PYTHONDONTWRITEBYTECODE=1 "
-            "PYTHONHASHSEED=0 NODE_PATH=/usr/share/nodejs MIDDLEWARE=sidecar MODE= WORK_MS=0 POLICY=api "
+            "PYTHONHASHSEED=0 NODE_PATH=/usr/share/nodejs MIDDLEWARE=sidecar MODE= WORK_MS=0 "
             f"DEADLINE_MS=30000 TRUSTED_PROXIES=127.0.0.1/32 {settings}"
         )
         command = COMMANDS[name].format(port=port, program=program)

@@ -122,7 +122,7 @@ def main() -> None:
         deployments = []
         for nodes, has_one_key in product((1, 3), (False, True)):
             cluster = stack.enter_context(servers.with_quota(options.binary, nodes, text=POLICIES, options=PATIENT))
-            pid, connection = stack.enter_context(service(options.service, CHECKOUT, None, cluster, settings=""))
+            pid, connection = stack.enter_context(service(options.service, CHECKOUT, None, cluster, "POLICY=api"))
             deployments.append(Deployment(cluster, pid, connection.port, has_one_key))
         print("| Streams | Nodes | Keys | Service, millicores | Nodes, millicores | Service, µs a renewal | Nodes, µs a renewal |")
         print("| --- " * 7 + "|")

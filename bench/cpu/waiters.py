@@ -59,7 +59,7 @@ def main() -> None:
             text = POLICIES + (f'max_wait = "{max_wait}"' if max_wait else "")
             with (
                 servers.with_quota(options.binary, 3, cpus=len(servers.CPUS), text=text) as cluster,
-                service(name, CHECKOUT, None, cluster, settings="POLICY=") as (_, connection),
+                service(name, CHECKOUT, None, cluster, settings="") as (_, connection),
             ):
                 burst, others = asyncio.run(measure(connection.port, options.requests))
             quick = [seconds for _, seconds in burst if seconds < MAX_WAIT_SECONDS]

@@ -13,7 +13,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from .servers import CPUS, get, pinned
+from .servers import CPUS, cpu_nanos, get, pinned
 
 PORT = 17600
 SEEDS = 3
@@ -35,8 +35,7 @@ class Member:
         return f"http://{self.host}:{PORT}"
 
     def cpu_seconds(self) -> float:
-        # This is the id that clock_getcpuclockid returns on Linux. It includes threads that have ended.
-        return time.clock_gettime(~self.process.pid << 3 | 2)
+        return cpu_nanos(self.process.pid) / 1e9
 
     def peak_mib(self) -> float:
         status = Path(f"/proc/{self.process.pid}/status").read_text()

@@ -27,7 +27,8 @@ def thread_nanos(pid: int) -> list[int]:
 
 
 def cpu_nanos(pid: int) -> int:
-    return sum(thread_nanos(pid))
+    # This is the id that clock_getcpuclockid returns on Linux. It includes threads that have ended.
+    return time.clock_gettime_ns(~pid << 3 | 2)
 
 
 def quic_options(address: str, folder: Path) -> list[str]:
