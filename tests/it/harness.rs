@@ -63,6 +63,15 @@ pub(crate) fn assert_exit(folder: &Path, arguments: &str, code: i32, words: &str
     printed
 }
 
+/// Copies a running node's folder. As the manual says, it repeats that if a file disappears meanwhile.
+pub(crate) fn copy_live_folder(from: &Path, to: &Path) {
+    until("a complete copy", host::PATIENCE, || {
+        drop(std::fs::remove_dir_all(to));
+        let copied = Command::new("cp").arg("-a").args([from, to]).status();
+        copied.unwrap().success().then_some(())
+    });
+}
+
 pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

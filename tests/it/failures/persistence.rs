@@ -4,7 +4,6 @@ use std::{
     collections::{BTreeMap, HashMap},
     fs::{self, File},
     path::{Path, PathBuf},
-    process::Command,
     time::Duration,
 };
 
@@ -15,7 +14,9 @@ use tollgate_limit::{CounterKind, Rule};
 use tollgate_store::{Store, StoreConfig};
 use tollgate_wire::replica::saved::Record;
 
-use crate::harness::{Dev, DevOptions, PATIENT, Signal, is_node, run, send_signal, text, until};
+use crate::harness::{
+    Dev, DevOptions, PATIENT, Signal, copy_live_folder, is_node, run, send_signal, text, until,
+};
 
 const POLICIES: &str = "[[limit]]\nname = 'quota'\nkey = ['user']\nlimit = 100\nwindow = '30d'\n";
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -417,14 +418,7 @@ fn a_copy_of_a_running_nodes_files_is_a_backup() {
         (!previous.exists()).then_some(())
     });
     let (state, backup) = (dev.folder.join("n1/state"), dev.folder.join("backup"));
-    assert!(
-        Command::new("cp")
-            .arg("-a")
-            .args([&state, &backup])
-            .status()
-            .unwrap()
-            .success()
-    );
+    copy_live_folder(&state, &backup);
     charge(&dev, 80);
     dev.stop(0);
     fs::remove_dir_all(&state).unwrap();

@@ -1,9 +1,7 @@
 //! `status` names the cause and the fix of each mistake, and no node admits unmarked beyond a limit.
 
-use std::process::Command;
-
-use super::{Host, PATIENCE, Process, cluster::until_settled, succeeded, text};
-use crate::harness::{host::hosts, until};
+use super::{Host, PATIENCE, Process, cluster::until_settled, text};
+use crate::harness::{copy_live_folder, host::hosts, until};
 
 const LIMIT: usize = 20;
 
@@ -54,13 +52,7 @@ fn a_cloned_data_directory_is_refused_until_the_original_stops() {
     let running = original.start(&flags(&seed, ""));
     until_settled(&[&seed, &original]);
     let [from, to] = [&original, &clone].map(|host| host.path("tollgate-data"));
-    succeeded(
-        &Command::new("cp")
-            .arg("-R")
-            .args([from, to])
-            .output()
-            .unwrap(),
-    );
+    copy_live_folder(&from, &to);
     let _clone = launch(&clone, &seed);
     until_status_has(&clone, "duplicate node id", "DATA_DIR/node_id");
     assert_eq!(clone.api().get("/readyz").unwrap().status, 503);
