@@ -20,7 +20,7 @@ fn issue(folder: &Path) {
         new("top", "P-256") + " -x509",
         new("middle", "P-384") + " -x509 -CA top -CAkey top.key",
         new("request", "P-256") + " -addext subjectAltName=IP:127.0.0.1",
-        new("p521", "P-521") + " -x509",
+        new("k1", "secp256k1") + " -x509",
         format!("{sign} -copy_extensions copy -out leaf"),
         format!("{sign} -copy_extensions copy -days -1 -out expired"),
         format!("{sign} -out v1"),
@@ -113,7 +113,7 @@ fn an_unusable_file_gets_its_cause_and_remedy() {
     fs::write(folder.join("policies.toml"), "").unwrap();
     for (certificate, key, words) in [
         ("v1", "request.key", "version 3"),
-        ("p521", "p521.key", "P-256 or P-384"),
+        ("k1", "k1.key", "P-256 or P-384"),
         ("pfx", "pfx", "openssl pkcs12"),
         ("der", "request.key", "-inform der"),
         ("p7b", "request.key", "openssl pkcs7"),
