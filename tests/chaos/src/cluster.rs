@@ -69,15 +69,8 @@ impl Node {
         self.in_network(&["nft", "delete table ip chaos"]);
     }
 
-    /// The name of the interface to the other nodes.
-    pub(crate) fn link(&self) -> String {
-        let address = self.address.to_string();
-        let text = self.in_network(&["ip", "-oneline", "address", "show", "to", &address]);
-        text.split_whitespace().nth(1).unwrap().to_owned()
-    }
-
     /// Runs a program in the node's network namespace.
-    pub(crate) fn in_network(&self, program: &[&str]) -> String {
+    fn in_network(&self, program: &[&str]) -> String {
         let process = self.process();
         run(Command::new("nsenter")
             .args(["--net", "--target", &process, "--"])

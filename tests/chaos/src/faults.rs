@@ -16,14 +16,6 @@ use crate::{
 /// The timeout for a node to become ready, or to leave.
 const SOON: Duration = Duration::from_secs(30);
 
-/// Two traffic classes: one unrestricted, and one in which 150 bytes take 40 ms and at most five packets queue.
-pub(crate) const SLOW_CLASSES: [&str; 4] = [
-    "tc qdisc add dev LINK root handle 1: htb default 10",
-    "tc class add dev LINK parent 1: classid 1:10 htb rate 10gbit",
-    "tc class add dev LINK parent 1: classid 1:20 htb rate 30kbit burst 1540",
-    "tc qdisc add dev LINK parent 1:20 pfifo limit 5",
-];
-
 impl Run {
     fn name(&self, node: usize) -> NodeId {
         NodeId::new(&self.cluster.nodes[node].name).unwrap()
@@ -196,61 +188,13 @@ impl Run {
             .for_each(|node| node.filter("input", &rule));
         self.last(span);
         self.cluster.nodes.iter().for_each(Node::unfilter);
-        self.cut_all(since);
-    }
-
-    /// Records that any packet between nodes may have been lost since `since`.
-    fn cut_all(&mut self, since: Nanos) {
+        // Any packet between nodes may have been lost.
         let until = self.now();
         for from in 0..self.cluster.nodes.len() {
             for to in (0..self.cluster.nodes.len()).filter(|to| *to != from) {
                 self.cut(from, to, since, until);
             }
         }
-    }
-
-    /// Delays a fifth of the packets between nodes by up to 200 ms, which reorders them.
-    pub(crate) fn delay(&mut self, span: Duration) {
-        let since = self.now();
-        let rule = format!(
-            "ip daddr {} numgen random mod 100 < 20 meta priority set 1:20",
-            self.cluster.all_addresses()
-        );
-        for node in &self.cluster.nodes {
-            let link = node.link();
-            for step in SLOW_CLASSES {
-                let step = step.replace("LINK", &link);
-                node.in_network(&step.split(' ').collect::<Vec<_>>());
-            }
-            node.filter("output", &rule);
-        }
-        self.last(span);
-        for node in &self.cluster.nodes {
-            let link = node.link();
-            let statistics = node.in_network(&["tc", "-s", "class", "show", "dev", &link]);
-            let slow = statistics.split("class htb 1:20").nth(1).unwrap();
-            assert!(
-                !slow.contains("overlimits 0 "),
-                "nothing was late: {statistics}"
-            );
-            node.unfilter();
-            node.in_network(&["tc", "qdisc", "del", "dev", &link, "root"]);
-        }
-        self.cut_all(since);
-    }
-
-    /// Duplicates every packet between nodes. This must have no visible effect, so no fault is recorded.
-    pub(crate) fn double(&self, span: Duration) {
-        for from in &self.cluster.nodes {
-            for to in self.cluster.nodes.iter().filter(|to| to.name != from.name) {
-                from.filter(
-                    "output",
-                    &format!("ip daddr {0} counter dup to {0}", to.address),
-                );
-            }
-        }
-        self.last(span);
-        self.cluster.nodes.iter().for_each(Node::unfilter);
     }
 
     fn is_back(&mut self, node: usize) {

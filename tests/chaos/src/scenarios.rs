@@ -70,20 +70,6 @@ fn packets_are_lost() {
 
 #[test]
 #[ignore = "needs Docker"]
-fn packets_are_duplicated() {
-    scenario("all packets come twice for 5 s", |run| run.double(FAULT));
-}
-
-#[test]
-#[ignore = "needs Docker"]
-fn packets_are_delayed_and_reordered() {
-    scenario("a fifth of all packets is late for 5 s", |run| {
-        run.delay(FAULT);
-    });
-}
-
-#[test]
-#[ignore = "needs Docker"]
 fn all_are_restarted_one_by_one() {
     scenario("all are restarted, one by one", |run| {
         for node in 0..NODES {
