@@ -13,6 +13,7 @@ from integrations import Conditions, Site
 from ledger import Ledger
 from load import expect, flooding
 from nodes import LIMIT, Node, Nodes
+from verdicts import in_time
 
 SAMPLES = 20
 """Requests that a case spreads over a flood or an outage. Fewer than LIMIT."""
@@ -94,12 +95,13 @@ def fails_open(trial, fault, connections):
         bound = max(AT_ONCE + 2 * usual, site.integration.hang_seconds if fault is Node.paused else 0)
         with fault(trial.node):
             status, first = timed(client)
-            assert status == 200 and first < bound, f"the first request got {status} after {first:.2f} s"
+            assert status == 200, f"the first request got {status}"
+            in_time(first < bound, f"the first request took {first:.2f} s")
             statuses, delays = zip(*(call.result() for call in spread(pool, 1, timed, client)))
             assert set(statuses) == {200}, f"requests during the outage got {dict(Counter(statuses))}"
             # The last quartile leaves room for requests that serve as probes.
             later = statistics.quantiles(delays)[-1]
-            assert later < 0.25 + 4 * usual, f"requests took {later:.2f} s in the outage, and {usual:.2f} s before"
+            in_time(later < 0.25 + 4 * usual, f"requests took {later:.2f} s in the outage, and {usual:.2f} s before")
             assert ledger.send() == 200
             assert flood.statuses[200] or not connections, "the flood did not pass"
         returned = time.monotonic()
@@ -126,7 +128,8 @@ def queue_fails_open(trial, connections=2000):
                 status = call.result()
                 delay = time.monotonic() - killed
         figures = f"{usual:.2f} s before; the waiting request got {status} {delay:.2f} s after the kill"
-        assert status == 200 and delay < AT_ONCE + 2 * usual, figures
+        assert status == 200, figures
+        in_time(delay < AT_ONCE + 2 * usual, figures)
         stalls.wait_until_limited(trial.site, client)
     return figures
 

@@ -26,7 +26,7 @@ from cluster import PATIENCE, binary
 from integrations import APPS, INTEGRATIONS, Conditions, Site, start_site
 from load import ADDRESSES, expect
 from nodes import Nodes, start_nodes
-from verdicts import Verdict, exit_code, judge
+from verdicts import Verdict, exit_code, in_time, judge
 
 PACKAGES = ("asgi", "wsgi", "express", "go")
 LIMIT = 2
@@ -127,11 +127,15 @@ class User:
     def fill(self, seconds: float = 0, since: float | None = None) -> float:
         """Opens streams up to the limit within `seconds`, and returns the time taken. The next must be refused."""
         since = since or time.monotonic()
+        refused_until = 0.0
         while len(self.streams) < LIMIT:
             elapsed = time.monotonic() - since
             if (outcome := self.request()) != "admitted":
-                assert elapsed < seconds, f"{outcome}, with {len(self.streams)} open, after {elapsed:.0f} s"
+                # A permit that is missing at once, or that never returns, is a wrong count.
+                assert seconds and elapsed < PATIENCE, f"{outcome}, with {len(self.streams)} open, after {elapsed:.0f} s"
+                refused_until = elapsed
                 time.sleep(POLL_INTERVAL)
+        in_time(not seconds or refused_until < seconds, f"{self.name}: still refused after {refused_until:.0f} s")
         elapsed = time.monotonic() - since
         self.expect("refused")
         return elapsed

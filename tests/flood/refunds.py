@@ -143,7 +143,7 @@ def main() -> int:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     verdicts = [
-        judge(f"{name:10}{urls} of 3 URLs ", partial(run, name, urls), attempts=1)
+        judge(f"{name:10}{urls} of 3 URLs ", partial(run, name, urls))
         for name in sys.argv[1:] or PACKAGES
         for urls in (1, 3)
     ]

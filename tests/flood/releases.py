@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from verdicts import judge
+from verdicts import in_time, judge
 
 PACKAGES = {"python": "asgi", "node": "express", "go": "go"}
 NOISE = {"repeats": 0, "errors": 0, "slowest": 0.5, "passed": 10}
@@ -32,11 +32,13 @@ def compare(checkout: Path, binary: Path, package: str) -> None:
     clients = checkout / "clients"
     newer = survey(integration, TOLLGATE_BINARY=binary)
     print(f"today's {package} package, node {checkout.name}: {newer}", flush=True)
-    assert not newer["repeats"] and not newer["errors"] and newer["slowest"] < 10
+    assert not newer["repeats"] and not newer["errors"]
+    in_time(newer["slowest"] < 10, f"today's {package} package is slow")
     own = survey(integration, TOLLGATE_CLIENTS=clients, TOLLGATE_BINARY=binary)
     older = survey(integration, TOLLGATE_CLIENTS=clients)
     print(f"{package} package {checkout.name}, today's node: {older}; its own: {own}", flush=True)
-    assert all(older[name] <= own[name] + noise for name, noise in NOISE.items())
+    assert all(older[name] <= own[name] + noise for name, noise in NOISE.items() if name != "slowest")
+    in_time(older["slowest"] <= own["slowest"] + NOISE["slowest"], f"the earlier {package} package is slower")
 
 
 def main():

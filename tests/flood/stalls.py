@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 from ledger import Ledger
 from load import expect
+from verdicts import in_time
 
 RATE = 20
 """Requests a second, from an exhausted client and again from the ledger's."""
@@ -87,6 +88,10 @@ class Traffic:
     def figures(self):
         return f"{self.statuses()}, {self.passed} passed the limit, slowest {self.slowest():.2f} s"
 
+    def require_speed(self, seconds: float) -> None:
+        """Every request ended within this time."""
+        in_time(self.slowest() < seconds, self.figures())
+
     def assert_exact(self, is_billed=True):
         """Every request was decided, and counted once."""
         assert set(self.statuses()) == {200, 429} and not self.passed, self.figures()
@@ -136,7 +141,7 @@ def another_node_decides(trial, fault):
             site.balancer.ports.append(trial.nodes.members[2].port)
         with fault(node) if fault else site.balancer.dropping(node):
             time.sleep(3)
-    assert traffic.slowest() < 2, traffic.figures()
+    traffic.require_speed(2)
     # A crash loses the usage of the node's last second.
     traffic.assert_exact(is_billed=not is_killed)
     return traffic.figures()
@@ -147,7 +152,8 @@ def repeats_reach_the_stalled_node(trial):
     traffic = Traffic(trial, 6)
     with traffic.running(), trial.node.paused():
         time.sleep(3)
-    assert traffic.slowest() < 2 and set(traffic.statuses()) == {200, 429}, traffic.figures()
+    traffic.require_speed(2)
+    assert set(traffic.statuses()) == {200, 429}, traffic.figures()
     assert traffic.passed < 3 * RATE / 2, traffic.figures()
     return f"{traffic.figures()}, {traffic.assert_exact_or_reported()} unchecked"
 
@@ -173,7 +179,7 @@ def nothing_is_repeated(trial):
         with trial.node.paused():
             time.sleep(3)
         time.sleep(2)
-    assert traffic.slowest() < 2, traffic.figures()
+    traffic.require_speed(2)
     admitted, counted = traffic.ledger.statuses[200], traffic.ledger.audit()
     assert counted == admitted, f"{admitted} were admitted and {counted} counted; {traffic.figures()}"
     expect("the admissions without a decision are reported", lambda: trial.site.unchecked() >= traffic.passed)
@@ -197,10 +203,12 @@ def only_node_stalls(trial, is_removed=False):
         expect("the node is a member", lambda: trial.nodes.members[2].lists(trial.node))
         resumed_at = time.monotonic()
         traffic.advance(4 * RATE)
-    assert traffic.slowest() < trial.site.integration.hang_seconds, traffic.figures()
+    traffic.require_speed(trial.site.integration.hang_seconds)
     if trial.site.conditions.mode == "reserve":
         # The client needs one probe to find that the node is back.
-        assert set(traffic.statuses(resumed_at + 0.25)) == {200, 429}, traffic.figures()
+        statuses = set(traffic.statuses(resumed_at + 0.25))
+        in_time(503 not in statuses, f"the client was slow to return; {traffic.figures()}")
+        assert statuses - {503} == {200, 429}, traffic.figures()
         assert 503 in traffic.statuses() and not traffic.passed, traffic.figures()
     else:
         assert set(traffic.statuses()) == {200, 429}, traffic.figures()
@@ -230,7 +238,7 @@ def starved_node_decides(trial):
     traffic = Traffic(trial, 11, trial.node)
     with traffic.running(), starved(trial.node):
         time.sleep(10)
-    assert traffic.slowest() < 2, traffic.figures()
+    traffic.require_speed(2)
     traffic.assert_exact()
     return traffic.figures()
 
@@ -241,7 +249,8 @@ def useless_server_is_left(trial, withdraws):
     with traffic.running():
         trial.site.balancer.answer_only_probes(withdraws)
         time.sleep(10)
-    assert traffic.slowest() < 2 and set(traffic.statuses()) == {200, 429}, traffic.figures()
+    traffic.require_speed(2)
+    assert set(traffic.statuses()) == {200, 429}, traffic.figures()
     if withdraws:
         traffic.assert_exact()
         return traffic.figures()
@@ -296,7 +305,7 @@ def disconnects_pass_nothing(trial):
             with trial.node.paused():
                 list(pool.map(lambda number: disconnect(traffic.exhausted, number, draw), range(8)))
             time.sleep(0.3)
-    assert traffic.slowest() < MAX_SECONDS, traffic.figures()
+    traffic.require_speed(MAX_SECONDS)
     traffic.assert_exact()
     assert trial.site.handled() == traffic.handled, "a request reached the handler after its end user had gone"
     return traffic.figures()

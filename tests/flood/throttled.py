@@ -38,7 +38,7 @@ from integrations import (
 )
 from load import ADDRESSES
 from nodes import LIMIT, Node, Nodes
-from verdicts import exit_code, judge
+from verdicts import exit_code, in_time, judge
 
 T = TypeVar("T")
 BINARY = Path(os.environ["TOLLGATE_BINARY"])
@@ -83,7 +83,9 @@ def measure(nodes: Nodes, keys: int, seconds: float) -> str:
     degraded = sum(result.is_degraded for result in results) / len(results)
     p99 = sorted(result.seconds for result in results)[len(results) * 99 // 100]
     figures = f"{admitted:.3f} of the limit, {degraded:.1%} degraded, p99 {p99 * 1000:.0f} ms"
-    assert 0.995 <= admitted <= 1.005 and degraded <= 0.01, figures
+    assert 0.995 <= admitted <= 1.005, figures
+    # A check is degraded if its owner misses the deadline.
+    in_time(degraded <= 0.01, figures)
     return figures
 
 

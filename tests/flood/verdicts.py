@@ -1,11 +1,12 @@
-"""Verdicts of tests in real time. A failure proves nothing if the host stalled meanwhile.
+"""Verdicts of tests in real time. A stall of the host excuses a missed bound on time, and nothing else.
 
-As a script, this judges a command: verdicts.py COMMAND...
+As a script, this judges a run of Rust tests or of pytest: verdicts.py COMMAND...
 """
 
 import enum
 import multiprocessing
 import os
+import re
 import subprocess
 import sys
 import time
@@ -17,6 +18,15 @@ from ctypes import c_double
 BEAT = 0.005
 STALL = 0.05
 """A check's default deadline, in seconds."""
+FAILURE = re.compile(r"(?: panicked at .*\n|^(?:FAILED|ERROR) \S+\.py)(.*)", re.MULTILINE)
+"""A panic's message, or a line of pytest's summary."""
+TIME_BOUND = re.compile(
+    r"\d+ answers were late|P99 .* before|the machine is too slow to offer the load|::test_three_workers\w+ - assert [\d.]+ >= 9"
+)
+"""The failures of a command that are bounds on time."""
+
+missed_bounds: list[str] = []
+"""The bounds on time that the current test has missed."""
 
 
 class Verdict(enum.Enum):
@@ -54,19 +64,29 @@ def watching_host() -> Iterator[Callable[[], float]]:
             watcher.join()
 
 
+def in_time(is_met: bool, description: str) -> None:
+    """Requires a bound on time. The test continues after a miss, so that a miss cannot hide a wrong count."""
+    if not is_met:
+        missed_bounds.append(description)
+
+
 def judge(name: str, test: Callable[[], str], attempts: int = 2, harmless_stall: float = STALL) -> Verdict:
     """Runs a test that returns its figures or fails an assertion, and prints a line for each attempt.
 
-    Only an inconclusive attempt is repeated.
+    An attempt is inconclusive if it only missed bounds on time, and the host stalled. Only that is repeated.
     """
+    missed_bounds.clear()
     with watching_host() as longest_stall:
         try:
             figures = test()
-            verdict = Verdict.PASSED
+            errors = []
         except AssertionError as error:
-            stall = longest_stall()
-            figures = f"{error}; the host stalled for up to {stall * 1000:.0f} ms"
-            verdict = Verdict.INCONCLUSIVE if stall > harmless_stall else Verdict.FAILED
+            errors = [str(error)]
+        stall = longest_stall()
+    verdict = Verdict.PASSED
+    if problems := errors + missed_bounds:
+        figures = "; ".join([*problems, f"the host stalled for up to {stall * 1000:.0f} ms"])
+        verdict = Verdict.INCONCLUSIVE if not errors and stall > harmless_stall else Verdict.FAILED
     print(f"{name} {'passed' if verdict is Verdict.PASSED else verdict.name}  {figures}", flush=True)
     if verdict is Verdict.INCONCLUSIVE and attempts > 1:
         return judge(name, test, attempts - 1, harmless_stall)
@@ -82,11 +102,17 @@ def exit_code(verdicts: Collection[Verdict]) -> int:
     )
 
 
-def run_command() -> str:
-    status = subprocess.run(sys.argv[1:], check=False).returncode
-    assert status == 0, f"exit code {status}"
+def run_command(command: list[str]) -> str:
+    # pytest cuts its summary to the terminal's width.
+    wide = os.environ | {"COLUMNS": "300"}
+    result = subprocess.run(command, env=wide, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+    print(result.stdout, flush=True)
+    if result.returncode:
+        failures = FAILURE.findall(result.stdout)
+        assert failures and all(map(TIME_BOUND.fullmatch, failures)), f"exit code {result.returncode}"
+        in_time(False, "; ".join(failures))
     return ""
 
 
 if __name__ == "__main__":
-    sys.exit(judge(sys.argv[-1], run_command).value)
+    sys.exit(judge(sys.argv[-1], lambda: run_command(sys.argv[1:])).value)
