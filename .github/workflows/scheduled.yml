@@ -14,7 +14,7 @@ defaults:
     shell: bash
 
 jobs:
-  parts:
+  shards:
     runs-on: ubuntu-24.04
     timeout-minutes: 5
     outputs:
@@ -23,27 +23,27 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      # The part `kubernetes` needs cgroup v1, and the runners have v2.
+      # Kubernetes needs cgroup v1, and the runners have v2.
       - id: list
-        run: .ci/long --list | jq -Rnr '"names=\([inputs] - ["kubernetes"])"' >>"$GITHUB_OUTPUT"
+        run: .ci/long --list | grep -v '^kubernetes' | jq -Rnr '"names=\([inputs])"' >>"$GITHUB_OUTPUT"
 
   long:
-    needs: parts
+    needs: shards
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     strategy:
       fail-fast: false
       matrix:
-        part: ${{ fromJSON(needs.parts.outputs.names) }}
+        shard: ${{ fromJSON(needs.shards.outputs.names) }}
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
           # The tests build released binaries from the history.
           fetch-depth: 0
-      - run: .ci/hosted bash -c ".ci/install && .ci/long --full $PART"
+      - run: .ci/hosted bash -c ".ci/install && .ci/long --full $SHARD"
         env:
-          PART: ${{ matrix.part }}
+          SHARD: ${{ matrix.shard }}
 
   advisories:
     runs-on: ubuntu-24.04

@@ -13,31 +13,32 @@ from pathlib import Path
 from cases import CASES, Trial
 from integrations import INTEGRATIONS, start_site
 from nodes import Nodes, start_nodes
-from sample import Cell, changed_since, sample
 from verdicts import Verdict, exit_code, judge
 
 LANES = 3
 """The number of clusters that run the cases which mostly wait."""
 
+Cell = tuple[str, str]
+"""The names of an integration and of a case."""
 
-def parse_arguments():
+
+def parse_arguments(words: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="tests/flood/run", description=__doc__)
     parser.add_argument("integrations", nargs="*", default=["*"], help=f"names or patterns: {', '.join(INTEGRATIONS)}")
     parser.add_argument("--row", type=int, action="append", help="1: a flood; 2: with a shortage; 3: outages; 4: stalls")
     parser.add_argument("--case", action="append", choices=CASES, help="also runs it on variants that leave it out")
     parser.add_argument("--seconds", type=float, default=10, help="the length of a flood in rows 1 and 2 (default: 10)")
     parser.add_argument("--patient", action="store_true", help="for a busy machine: nodes never give up on an owner")
-    parser.add_argument("--sample", type=int, metavar="ROTATION", help="runs only a sample of the cells")
-    parser.add_argument("--since", default="HEAD", metavar="COMMIT", help="a sample includes what has changed since")
-    arguments = parser.parse_args()
+    parser.add_argument("--shard", default="1/1", metavar="I/N", help="runs every Nth cell, from the Ith on")
+    arguments = parser.parse_args(words)
     for pattern in arguments.integrations:
         if not any(fnmatch(name, pattern) for name in INTEGRATIONS):
             parser.error(f"no integration matches {pattern}")
     return arguments
 
 
-def select(arguments):
-    """Pairs of an integration's and a case's name. Outages come last, because they disturb the cluster."""
+def select(arguments: argparse.Namespace) -> list[Cell]:
+    """Outages come last, because they disturb the cluster."""
     pairs = [
         (name, case)
         for name, integration in INTEGRATIONS.items()
@@ -45,10 +46,8 @@ def select(arguments):
         for case in arguments.case or integration.cases
         if not arguments.row or CASES[case].row in arguments.row
     ]
-    if arguments.sample is not None:
-        sampled = sample(arguments.sample) | changed_since(arguments.since)
-        pairs = [pair for pair in pairs if pair in sampled]
-    return sorted(pairs, key=lambda pair: CASES[pair[1]].row >= 3)
+    first, step = map(int, arguments.shard.split("/"))
+    return sorted(pairs[first - 1 :: step], key=lambda pair: CASES[pair[1]].row >= 3)
 
 
 def run_cell(cell: Cell, nodes: Nodes, folder: Path, seconds: float) -> str:
@@ -82,7 +81,7 @@ def run_lane(arguments: argparse.Namespace, cells: list[Cell]) -> dict[Cell, Ver
 
 
 def main() -> int:
-    arguments = parse_arguments()
+    arguments = parse_arguments(sys.argv[1:])
     cells = select(arguments)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     run = partial(run_lane, arguments)

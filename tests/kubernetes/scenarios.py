@@ -362,13 +362,19 @@ def save_state(release: Release) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="tests/kubernetes/run", description=__doc__.splitlines()[0])
     parser.add_argument("names", nargs="*", metavar="SCENARIO", help=f"{', '.join(SCENARIOS)} (default: all)")
-    parser.add_argument("--dry-run", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--shard", default="1/1", metavar="I/N", help="runs every Nth scenario, from the Ith on")
+    parser.add_argument("--list", action="store_true", help="only prints the selected scenarios")
     arguments = parser.parse_args()
     if unknown := [name for name in arguments.names if name not in SCENARIOS]:
         parser.error(f"unknown scenario {unknown[0]}; choose from: {', '.join(SCENARIOS)}")
-    if arguments.dry_run:
+    first, step = map(int, arguments.shard.split("/"))
+    names = list(dict.fromkeys(arguments.names or SCENARIOS))[first - 1 :: step]
+    if not names:
+        parser.error(f"shard {arguments.shard} is empty")
+    if arguments.list:
+        print(*names, sep="\n")
         return 0
-    results = [passes(name) for name in dict.fromkeys(arguments.names or SCENARIOS)]
+    results = [passes(name) for name in names]
     print(f"{results.count(True)} passed, {results.count(False)} failed")
     return 0 if all(results) else 1
 

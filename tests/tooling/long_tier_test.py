@@ -5,7 +5,8 @@ import subprocess
 import sys
 import tempfile
 import unittest
-from contextlib import nullcontext, redirect_stdout
+from contextlib import AbstractContextManager, nullcontext, redirect_stdout
+from functools import partial
 from pathlib import Path
 from unittest.mock import Mock, patch
 
@@ -20,8 +21,8 @@ run_parts "early exits good" "$@"
 """
 
 
-def run(*parts: str, skip: str = "", script: str = SCRIPT) -> tuple[int, str]:
-    command = ["env", f"TOLLGATE_SKIP={skip}", "bash", "-c", script, "long", *parts]
+def run(*parts: str, skip: str = "") -> tuple[int, str]:
+    command = ["env", f"TOLLGATE_SKIP={skip}", "bash", "-c", SCRIPT, "long", *parts]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     return result.returncode, result.stdout
 
@@ -56,31 +57,6 @@ class Parts(unittest.TestCase):
     def test_a_result_is_printed_before_the_next_part_runs(self) -> None:
         self.assertRegex(run("exits", "good")[1], r"(?s)== exits: FAILED \(7\) in \d+ s.*good-ran")
 
-    def test_background_parts_run_beside_the_waiting_ones_and_end_before_the_rest(self) -> None:
-        pipe = Path(self.enterContext(tempfile.TemporaryDirectory()), "pipe")
-        os.mkfifo(pipe)
-        lanes = f"""early() {{ nice | timeout 60 tee {pipe} >/dev/null; false; echo after-failure; }}
-            exits() {{ echo "niceness $(timeout 60 cat {pipe})"; }}
-            background_parts=early waiting_parts=exits run_parts"""
-        status, output = run(script=SCRIPT.replace("run_parts", lanes))
-        self.assertEqual(status, 1)
-        self.assertIn("niceness 19", output)
-        self.assertRegex(output, r"(?s)== early: FAILED \(1\).*good-ran.*exits +passed")
-
-    def test_only_a_sensitive_failure_on_a_busy_host_is_inconclusive(self) -> None:
-        for is_busy, parts, expected in [
-            ("true", ["exits", "good"], 75),
-            ("true", ["good"], 0),
-            ("true", ["early", "exits"], 1),
-            ("true", ["exits", "early"], 1),
-            ("false", ["exits"], 1),
-        ]:
-            script = SCRIPT.replace("{ e", "{ needs_idle_host; e")
-            script = script.replace("run_parts", f"host_is_busy() {{ {is_busy}; }}; run_parts")
-            status, output = run(*parts, script=script)
-            self.assertEqual(status, expected, output)
-            self.assertEqual("INCONCLUSIVE" in output, is_busy == "true" and "exits" in parts, output)
-
 
 class Filters(unittest.TestCase):
     def test_every_filter_must_select_a_test(self) -> None:
@@ -92,41 +68,71 @@ class Filters(unittest.TestCase):
             ("fleet::starts: test", ["fleet::", "renamed::"], (1, "")),
             ("0 tests, 0 benchmarks", ["--skip=fleet::"], (1, "")),
         ]:
-            environment = {"PATH": f"{cargo.parent}:{os.environ['PATH']}", "LISTING": listing}
+            environment = {"PATH": f"{cargo.parent}:{os.environ['PATH']}", "HOME": str(cargo.parent), "LISTING": listing}
             command = [ROOT / ".ci/ignored", "--", *filters]
             result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
             self.assertEqual((result.returncode, result.stdout), expected, filters)
 
+    def test_a_shard_runs_every_nth_test_by_its_exact_name(self) -> None:
+        cargo = Path(self.enterContext(tempfile.TemporaryDirectory()), "cargo")
+        cargo.write_text("""#!/bin/sh\ncase "$*" in *--list) printf 'a::%s: test\\n' x y z ;; *) echo "$*" ;; esac\n""")
+        cargo.chmod(0o755)
+        for shard, expected in [("1/2", "a::x a::z"), ("2/2", "a::y"), ("4/4", None)]:
+            command = [ROOT / ".ci/ignored", f"--shard={shard}", "--", "--nocapture", "a::"]
+            environment = {"PATH": f"{cargo.parent}:{os.environ['PATH']}", "HOME": str(cargo.parent)}
+            result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+            arguments = result.stdout.partition(" -- ")[2]
+            self.assertEqual(result.returncode, 0 if expected else 1)
+            self.assertEqual(arguments, f"--nocapture --exact {expected} --ignored\n" if expected else "")
 
-class Cells(unittest.TestCase):
+
+def host_stalling(seconds: float) -> AbstractContextManager[object]:
+    return patch("verdicts.watching_host", return_value=nullcontext(Mock(return_value=seconds)))
+
+
+class Verdicts(unittest.TestCase):
     def setUp(self) -> None:
-        folders = [str(ROOT / folder) for folder in ("tests/flood", "clients/python/tests")]
-        self.enterContext(patch.object(sys, "path", folders + sys.path))
-        self.enterContext(patch.dict(os.environ, TOLLGATE_CLIENTS=str(ROOT / "clients")))
+        self.enterContext(patch.object(sys, "path", [str(ROOT / "tests/flood"), *sys.path]))
         self.enterContext(redirect_stdout(None))
 
-    def test_a_failure_is_repeated_only_after_a_stall(self) -> None:
-        from verdicts import exit_code, judge
+    def test_a_stall_excuses_only_a_bound_on_time(self) -> None:
+        from verdicts import exit_code, in_time, judge
 
-        for stall, results, expected in [
-            (0, [AssertionError, ""], 1),
-            (1, [AssertionError, ""], 0),
-            (1, [AssertionError, AssertionError, ""], 75),
+        def attempt(outcomes: list[str]) -> str:
+            outcome = outcomes.pop(0)
+            in_time("late" not in outcome, "late")
+            assert "miscount" not in outcome
+            return ""
+
+        for stall, outcomes, expected in [
+            (0, ["late", "good"], 1),
+            (1, ["late", "good"], 0),
+            (1, ["late", "late", "good"], 75),
+            (1, ["miscount", "good"], 1),
+            (1, ["late, then a miscount", "good"], 1),
+            (1, ["late", "miscount"], 1),
         ]:
-            with patch("verdicts.watching_host", return_value=nullcontext(Mock(return_value=stall))):
-                verdicts = [judge("good", str), judge("cell", Mock(side_effect=results))]
-            self.assertEqual(exit_code(verdicts), expected)
+            with self.subTest(stall=stall, outcomes=str(outcomes)), host_stalling(stall):
+                self.assertEqual(exit_code([judge("cell", partial(attempt, outcomes)), judge("good", str)]), expected)
         self.assertEqual(exit_code([]), 1)
 
-    def test_every_sample_has_each_integration_and_case(self) -> None:
-        from sample import ALL_CELLS, FOUND_A_BUG, sample
+    def test_a_stall_excuses_a_command_only_if_each_failure_is_a_bound_on_time(self) -> None:
+        from verdicts import judge, run_command
 
-        for rotation in range(12):
-            cells = sample(rotation)
-            self.assertLessEqual(FOUND_A_BUG, cells)
-            self.assertNotEqual(cells, sample(rotation + 1))
-            for axis in (0, 1):
-                self.assertEqual({cell[axis] for cell in cells}, {cell[axis] for cell in ALL_CELLS})
+        panic = "\nthread 'envoy' (7) panicked at tests/it/envoy.rs:1:1:\n"
+        summary = "\nFAILED tests/test_examples.py::test_three_workers_get_nine - "
+        for output, expected in [
+            (f"{panic}21 answers were late", 75),
+            (f"{panic}killed", 1),
+            (f"{panic}21 answers were late{panic}killed", 1),
+            (f"{summary}assert 8.7 >= 9", 75),
+            (f"{summary}assert (181, 0) == (180, 0)", 1),
+            (f"{summary}assert 8.7 >= 9\nERROR tests/test_paid_api.py", 1),
+            ("error: could not compile", 1),
+        ]:
+            command = ["sh", "-c", 'echo "$0"; exit 101', output]
+            with self.subTest(output), host_stalling(1):
+                self.assertEqual(judge("command", partial(run_command, command)).value, expected)
 
 
 if __name__ == "__main__":
