@@ -54,7 +54,6 @@ mod ownership;
 mod placement;
 mod replication_stream;
 pub mod report;
-pub mod sabotage;
 mod series_transfer;
 mod slot_tokens;
 mod stall_rules;
@@ -64,6 +63,8 @@ mod switch_board;
 #[cfg(test)]
 mod testing;
 mod timeout_slack;
+
+pub use tollgate_store::sabotage;
 
 pub use tollgate_wire::name::{ClusterName, Role, cluster_fingerprint};
 

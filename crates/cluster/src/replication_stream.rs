@@ -252,7 +252,9 @@ impl ReplicationSender {
         // Read this before the export, so that a slot opened during it is copied again.
         let open = store.open_subset(self.progress.needs_copy());
         let chunk = Chunk::export(self.progress.needs_copy(), |slots, series| {
-            if !sabotage::is(Sabotage::NoReplication) {
+            if sabotage::is(Sabotage::OnlyOwnCountsHandedOff) {
+                store.export_local(now, slots, series);
+            } else if !sabotage::is(Sabotage::NoReplication) {
                 store.export(now, slots, series);
             }
         });

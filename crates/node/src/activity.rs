@@ -8,7 +8,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Notify, watch},
+    sync::Notify,
     time::{error::Elapsed, timeout},
 };
 use tollgate_limit::Nanos;
@@ -20,6 +20,7 @@ use crate::{
     task::EssentialTasks,
     telemetry::caller_problems::CallerProblems,
     throttling::Throttling,
+    watch,
 };
 
 /// The slack allows for one delay on each hop of an indirect probe: from this node to a helper, on to the target, back

@@ -38,7 +38,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use quinn::{Connection, ConnectionError, SendStream};
 use thiserror::Error;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::Identity;
 
@@ -57,6 +57,7 @@ use crate::{
     seeds::Resolve,
     transport::{DialError, NodeConnection, Transport},
     view::{View, ViewStamp},
+    watch,
 };
 
 /// The capacity of the command queue. A command that does not fit is dropped, unless its caller waits for it.

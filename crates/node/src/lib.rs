@@ -58,6 +58,7 @@ mod telemetry;
 mod throttling;
 pub mod transport;
 mod view;
+pub mod watch;
 
 pub use self::{
     adjustments::{CorrectionObserver, CounterReading, CounterUnreachable},

@@ -17,6 +17,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
+use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_cluster::{MINORITY_TIMEOUT, SlotState, SlotStates};
 use tollgate_limit::{Nanos, NodeId, SlotId, SlotSet};
 use tollgate_wire::{
@@ -267,7 +268,7 @@ impl Entry {
     }
 
     fn fate(&self, now: Nanos, view: &View, has_restored: impl Fn(&Identity) -> bool) -> Fate {
-        if self.is_retracted() || self.is_overflow() {
+        if self.is_retracted() || self.is_overflow() || NodeMutant::LossNeverRetracted.is_active() {
             return Fate::Keep;
         }
         let Some(member) = self.joined_member(view) else {

@@ -33,7 +33,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::sync::{Mutex, Semaphore, mpsc, watch};
+use tokio::sync::{Mutex, Semaphore, mpsc};
 use tollgate_cluster::report::{HotReport, PersistenceReport, TimeoutAdvice};
 use tollgate_limit::{
     Action, ActionError, AdjustedCounter, Call, CheckError, CheckRequest, Cost, CounterOperation,
@@ -70,6 +70,7 @@ use crate::{
         Http3Connection, Transport, client_queues::AuthorizedStream, tls_config::TlsError,
     },
     view::View,
+    watch,
 };
 
 /// A running node.

@@ -20,7 +20,6 @@ use std::sync::{
 };
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-use tokio::sync::watch;
 use tollgate_cluster::{
     Author, StateChange, StateMap, Switch, SwitchBoard, report::OverridesReport,
 };
@@ -36,6 +35,7 @@ use crate::{
     clock::{Clock as _, TokioClock},
     routes::RouteTable,
     status::StatusBoard,
+    watch,
 };
 
 /// The ids of the switches' entries in the map.

@@ -7,6 +7,7 @@ mod journal;
 mod status_exchange;
 
 use parking_lot::Mutex;
+use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_limit::{Nanos, Series, SlotSet};
 use tollgate_store::Store;
 use tollgate_wire::replica::saved::Record;
@@ -80,7 +81,9 @@ impl Staging {
         let slots = slots.intersection(&self.released.lock());
         if let Some(saved) = &*self.saved.lock() {
             let log_time = now.saturating_add(saved.clock_offset);
-            saved.store.export(log_time, &slots, out);
+            if !NodeMutant::RestoreLosesCounts.is_active() {
+                saved.store.export(log_time, &slots, out);
+            }
         }
     }
 
@@ -89,8 +92,10 @@ impl Staging {
     pub(crate) fn move_to(&self, live: &Store, slots: &SlotSet) -> usize {
         let slots = slots.intersection(&self.released.lock());
         match &*self.saved.lock() {
-            Some(saved) => live.restore_from(&saved.store, saved.clock_offset, &slots),
-            None => 0,
+            Some(saved) if !NodeMutant::RestoreLosesCounts.is_active() => {
+                live.restore_from(&saved.store, saved.clock_offset, &slots)
+            }
+            Some(_) | None => 0,
         }
     }
 

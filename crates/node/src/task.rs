@@ -3,7 +3,9 @@
 use std::{pin::Pin, thread};
 
 use thiserror::Error;
-use tokio::{sync::watch, task::JoinHandle};
+use tokio::task::JoinHandle;
+
+use crate::watch;
 
 type BoxedTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 

@@ -34,6 +34,8 @@ use tollgate_wire::peer::health::{Finding, HealthReport, MEMBERS};
 pub(crate) use self::{redis_commands::RejectedCommands, unchecked::UncheckedRequests};
 
 const MINUTE_MS: u64 = 60_000;
+/// A larger difference between clocks can lose the units that were admitted during a fault.
+const SAFE_SKEW_MS: u64 = 5_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 /// A certificate that is not renewed automatically causes a warning this long before it expires.
 const EXPIRY_WARNING_MS: u64 = 30 * 24 * HOUR_MS;
@@ -234,16 +236,21 @@ impl Survey {
     /// Compares each clock with the one that most others agree with. The node that asked wins a tie.
     fn wrong_clocks(&self) -> Vec<ClusterWarning> {
         let clocks = || self.reports.iter().map(|(id, it)| (id, it.unix_ms));
-        let far_from = |time: u64| clocks().filter(move |it| it.1.abs_diff(time) >= MINUTE_MS);
-        let Some((reference, time)) = clocks().min_by_key(|it| far_from(it.1).count()) else {
+        let far_from = |time: u64| clocks().filter(move |it| it.1.abs_diff(time) > SAFE_SKEW_MS);
+        let disputed = clocks().filter(|it| far_from(it.1).next().is_some());
+        let Some((reference, time)) = disputed.min_by_key(|it| far_from(it.1).count()) else {
             return Vec::new();
         };
         let warnings = far_from(time).map(|(id, theirs)| {
-            let minutes = theirs.abs_diff(time).saturating_add(MINUTE_MS / 2) / MINUTE_MS;
+            let (unit_ms, unit) = match theirs.abs_diff(time) {
+                ..MINUTE_MS => (1_000, "s"),
+                MINUTE_MS.. => (MINUTE_MS, "min"),
+            };
+            let amount = theirs.abs_diff(time).saturating_add(unit_ms / 2) / unit_ms;
             let direction = if theirs > time { "ahead of" } else { "behind" };
             let message = format!(
-                "the clock of {id} is {minutes} min {direction} that of {reference}, so overrides, \
-                 blocks and fixed windows end at the wrong time; synchronise the clocks with NTP"
+                "the clock of {id} is {amount} {unit} {direction} that of {reference}, so a fault can lose \
+                 counts, and overrides, blocks and fixed windows end at the wrong time; synchronise the clocks with NTP"
             );
             warning(WarningKind::Clock, &message, &[id])
         });

@@ -74,9 +74,10 @@ mod simulation;
 pub use self::{
     checker::{Evidence, Over, PendingAdjustment, Removal, Violation, check, check_with, worst},
     network::{
-        BindError, Datagram, Difference, Fate, LinkConditions, Network, Record, SimSocket, Trace,
+        BindError, DOUBT_SPAN, Datagram, Difference, Fate, LinkConditions, Network, Record,
+        SimSocket, Trace,
     },
     process::Process,
-    report::Report,
+    report::{Miscount, Report},
     simulation::{Finished, MAX_VIRTUAL_TIME, RunError, Simulation},
 };

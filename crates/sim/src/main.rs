@@ -12,7 +12,7 @@ use std::{
 use clap::Parser;
 use tollgate_limit::Nanos;
 use tollgate_sim::{
-    Report,
+    Miscount, Report,
     history::History,
     seeds::{self, Summary},
     shipped::{self, Profile, Progress},
@@ -40,6 +40,9 @@ struct Arguments {
     /// Run only this seed.
     #[arg(long)]
     seed: Option<u64>,
+    /// Run each seed twice, and fail it if the packets differ.
+    #[arg(long)]
+    twice: bool,
     /// Print the timeline of this key (requires `--seed`).
     #[arg(long, requires = "seed")]
     key: Option<String>,
@@ -73,9 +76,13 @@ fn main() -> io::Result<ExitCode> {
 /// Runs the seeds and prints a summary. Returns whether all of them passed.
 fn run_seeds(out: &mut impl Write, arguments: &Arguments) -> io::Result<bool> {
     let seeds = arguments.seeds;
-    let run = |seed: u64| match arguments.profile {
+    let run_once = |seed: u64| match arguments.profile {
         Some(profile) => shipped::run_profile(seed, profile),
         None => shipped::run(seed),
+    };
+    let run = |seed: u64| match arguments.twice {
+        true => shipped::run_twice(|| run_once(seed)),
+        false => run_once(seed),
     };
     let threads = arguments.threads;
     let threads = threads.or_else(|| thread::available_parallelism().ok());
@@ -181,6 +188,7 @@ fn summarize(out: &mut impl Write, summary: &Summary) -> io::Result<()> {
         failed,
         slowest,
         worst,
+        miscount,
     } = summary;
     writeln!(
         out,
@@ -196,6 +204,13 @@ fn summarize(out: &mut impl Write, summary: &Summary) -> io::Result<()> {
     )?;
     if let Some(worst) = worst {
         writeln!(out, "  worst over-admission: {worst}")?;
+    }
+    if *miscount != Miscount::default() {
+        let Miscount { excess, loss } = miscount;
+        writeln!(
+            out,
+            "  worst counter: {excess} units too many, {loss} too few"
+        )?;
     }
     writeln!(out, "  failed seeds: {}", failed.len())
 }

@@ -9,6 +9,7 @@
 //! Tokio's timers tick in milliseconds, so a datagram arrives at the first tick at or after its due
 //! time; datagrams of one tick arrive in the order of their due times.
 
+mod breaks;
 mod fabric;
 mod link;
 mod socket;
@@ -30,6 +31,9 @@ pub use self::{
     socket::SimSocket,
     trace::{Difference, Fate, Record, Trace},
 };
+
+/// How far from a break a call can lose its response, because QUIC repeats requests.
+pub const DOUBT_SPAN: Duration = Duration::from_secs(1);
 
 /// A network. Clones are handles to the same one.
 #[derive(Clone, Debug)]
@@ -73,6 +77,9 @@ pub enum BindError {
 }
 
 impl Network {
+    /// Two round trips of the quiet network. A call or a datagram that takes longer has met a fault.
+    pub const PROMPT: Duration = Duration::from_millis(10);
+
     /// A network without sockets whose time starts now, under [`LinkConditions::default`].
     #[must_use]
     #[expect(
@@ -184,6 +191,21 @@ impl Network {
     #[must_use]
     pub fn trace(&self) -> Trace {
         self.shared.fabric.lock().trace.clone()
+    }
+
+    /// Whether a call that took from `asked` to `answered` can have lost a response: it was late, and near a time at
+    /// which a link broke or healed, or a process stalled or resumed. A later break can make a late call doubtful, for
+    /// [`DOUBT_SPAN`] after its answer.
+    #[must_use]
+    pub fn is_in_doubt(&self, asked: Duration, answered: Duration) -> bool {
+        answered > asked + Self::PROMPT && self.has_break_near(asked, answered)
+    }
+
+    /// Like [`is_in_doubt`](Self::is_in_doubt), for work that goes on after the answer.
+    #[must_use]
+    pub fn has_break_near(&self, asked: Duration, answered: Duration) -> bool {
+        let near = asked.saturating_sub(DOUBT_SPAN)..=answered + DOUBT_SPAN;
+        self.shared.fabric.lock().breaks.has_any(near)
     }
 
     /// Sends a datagram from a plugged socket.

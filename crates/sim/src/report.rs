@@ -25,10 +25,29 @@ pub struct Report {
     pub settled: Option<Duration>,
     /// The window that exceeded its algorithm's limit by the most, if any did.
     pub worst: Option<Over>,
+    /// How far the counts of a storm were from the exact ones.
+    pub miscount: Miscount,
     /// The hash of the packet trace.
     pub hash: u64,
     /// The history, if the run finished and recorded one.
     pub history: Option<History>,
+}
+
+/// The most units by which one counter of a settled cluster has differed from what its callers were admitted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Miscount {
+    /// Units too many.
+    pub excess: u64,
+    /// Units too few. Permits are left out, because a crash of all nodes loses them.
+    pub loss: u64,
+}
+
+impl Miscount {
+    /// Keeps the worse of each.
+    pub fn include(&mut self, other: Self) {
+        self.excess = self.excess.max(other.excess);
+        self.loss = self.loss.max(other.loss);
+    }
 }
 
 impl Report {
@@ -45,6 +64,7 @@ impl Report {
             trouble,
             settled: None,
             worst: None,
+            miscount: Miscount::default(),
             hash: 0,
             history: None,
         }

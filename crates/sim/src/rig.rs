@@ -34,7 +34,7 @@ use tollgate_limit::{
 };
 use tollgate_node::{
     Node, Span, StartError, Timeouts,
-    certificates::{AUTHORITY_SPAN, Authority, IssueError, LEAF_SPAN, Validity},
+    certificates::{AUTHORITY_SPAN, Authority, IssueError, LEAF_SPAN},
     credentials::{Credentials, CredentialsError},
 };
 
@@ -88,6 +88,8 @@ struct Shared {
     tolerances: Mutex<BTreeMap<String, Share>>,
     is_persistent: AtomicBool,
     clock_shift_ms: AtomicI64,
+    /// How far each seat's wall clock is from the common one.
+    clock_offsets_ms: Mutex<BTreeMap<Seat, i64>>,
     late_rollbacks: Arc<Mutex<Vec<(Duration, CounterRequest)>>>,
     pending_adjustments: Mutex<Vec<(Seat, Duration)>>,
 }
@@ -181,7 +183,7 @@ impl Rig {
         policies(&settings.limits, &BTreeMap::new())?;
         let cluster =
             ClusterName::new(CLUSTER).ok_or_else(|| RigError::Name(CLUSTER.to_owned()))?;
-        let validity = Validity::new(UNIX_SECONDS, AUTHORITY_SPAN);
+        let validity = boot::validity(AUTHORITY_SPAN);
         let authority = Authority::new(&cluster, validity)?;
         Ok(Self {
             shared: Arc::new(Shared {
@@ -196,6 +198,7 @@ impl Rig {
                 tolerances: Mutex::default(),
                 is_persistent: AtomicBool::new(false),
                 clock_shift_ms: AtomicI64::new(0),
+                clock_offsets_ms: Mutex::default(),
                 late_rollbacks: Arc::default(),
                 pending_adjustments: Mutex::default(),
             }),

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use crate::{Over, Report};
+use crate::{Miscount, Over, Report};
 
 /// The totals of many runs.
 #[derive(Clone, Debug, Default)]
@@ -30,6 +30,8 @@ pub struct Summary {
     pub slowest: Duration,
     /// The window of all runs that exceeded its algorithm's limit by the most, if any did.
     pub worst: Option<Over>,
+    /// The worst miscount of all storms.
+    pub miscount: Miscount,
 }
 
 impl Summary {
@@ -47,6 +49,7 @@ impl Summary {
         }
         let worst = self.worst.take().into_iter().chain(report.worst.clone());
         self.worst = worst.max_by_key(Over::units);
+        self.miscount.include(report.miscount);
         self.slowest = self.slowest.max(report.settled.unwrap_or_default());
     }
 }

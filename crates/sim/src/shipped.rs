@@ -35,7 +35,7 @@ use crate::{
     checker::{Evidence, check_with, worst_with},
     history::{End, Fault, History, MemberChange, Terms},
     load::{Answered, Load, LoadSpec},
-    report::Report,
+    report::{Miscount, Report},
     rig::{Rig, RigError, Settings},
 };
 
@@ -123,11 +123,23 @@ pub fn run_profile(seed: u64, profile: Profile) -> Report {
             trouble: observed.trouble,
             settled: observed.settled,
             worst: worst_with(&observed.history, &observed.evidence),
+            miscount: Miscount::default(),
             hash,
             history: Some(observed.history),
         },
         Err(trouble) => Report::failed((seed, command), vec![trouble]),
     }
+}
+
+/// Calls `run` twice, and adds it to the first report's trouble if the traces differ.
+pub fn run_twice(run: impl Fn() -> Report) -> Report {
+    let (mut first, second) = (run(), run());
+    if first.hash != second.hash {
+        first
+            .trouble
+            .push("a second run sent other packets".to_owned());
+    }
+    first
 }
 
 /// Runs a profile that has its own load and checks, and fills in a blank report.

@@ -26,6 +26,7 @@
 
 mod algorithm;
 mod counter;
+pub mod sabotage;
 mod store;
 
 pub use self::store::{

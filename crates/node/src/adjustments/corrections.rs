@@ -3,6 +3,7 @@
 
 use std::{fmt, sync::Arc};
 
+use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_limit::{
     Action, ActionError, CheckRequest, Cost, LimitCheck, MeteredCheck, Nanos, Policies, Receipt,
     Subject, Usage,
@@ -123,6 +124,11 @@ impl Corrections {
             } in self.items
             {
                 observer.correct(&limit, &usage, actual, self.made);
+                if actual == Cost::ZERO && NodeMutant::RefundBilledTwice.is_active() {
+                    observer.correct(&limit, &usage, actual, self.made);
+                    observer.count_pending(1);
+                    observer.abandon_pending();
+                }
             }
         }
     }

@@ -22,6 +22,7 @@
 
 use std::sync::Arc;
 
+use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_cluster::{Adjustment, AdjustmentEnvelope, MINORITY_TIMEOUT, SlotState};
 use tollgate_limit::{Algorithm, Change, Charge, Nanos};
 use tollgate_wire::identity::{BootId, Identity, Phase};
@@ -159,7 +160,7 @@ impl AdjustmentRouter {
         adjustment: &mut RoutedAdjustment,
         room: BacklogRoom,
     ) -> Option<BacklogRoom> {
-        if adjustment.envelope.expires <= now {
+        if adjustment.envelope.expires <= now && !NodeMutant::ExpiredRefundApplies.is_active() {
             debug!("an adjustment expired before its owner was reached");
             return None;
         }
@@ -448,5 +449,8 @@ fn link_to(routes: &Routes, boot: BootId) -> Option<(&Identity, &Link)> {
 /// subtract the cost from a newer charge.
 fn would_undo_newer_charge(envelope: &AdjustmentEnvelope, now: Nanos, routes: &Routes) -> bool {
     let owner_boot = routes.owner_boot(envelope.slot());
-    envelope.expires <= now && envelope.boot.is_some() && envelope.boot != owner_boot
+    envelope.expires <= now
+        && envelope.boot.is_some()
+        && envelope.boot != owner_boot
+        && !NodeMutant::ExpiredRefundApplies.is_active()
 }

@@ -21,7 +21,7 @@ use std::net::IpAddr;
 
 use rand::{SeedableRng as _, rngs::StdRng};
 use tokio::{
-    sync::{mpsc, oneshot, watch},
+    sync::{mpsc, oneshot},
     time::sleep_until,
 };
 use tollgate_cluster::cluster_fingerprint;
@@ -38,6 +38,7 @@ use crate::{
     clock::{Clock as _, TokioClock},
     transport::{NodeConnection, close::CloseCode},
     view::ViewStamp,
+    watch,
 };
 
 /// The capacity of the event queue. A full queue slows the connections' readers.

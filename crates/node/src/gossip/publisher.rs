@@ -5,12 +5,13 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use tokio::sync::watch;
+use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_cluster::{Change, Membership, RemovalReason};
 use tollgate_limit::Nanos;
 
 use super::discovery::DiscoveryReport;
 use crate::view::View;
+use crate::watch;
 
 /// The longest wait for the next view after this node's own identity has changed.
 ///
@@ -110,7 +111,7 @@ impl Publisher {
     }
 
     fn next_view_at(&self, interval: Option<Nanos>) -> Option<Nanos> {
-        let wait = match self.was_expedited {
+        let wait = match self.was_expedited && !NodeMutant::ViewLagsOwnChange.is_active() {
             true => interval?.min(INTERVAL_AFTER_OWN_CHANGE),
             false => interval?,
         };

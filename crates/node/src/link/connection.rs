@@ -9,7 +9,7 @@ use std::{fmt::Debug, pin::Pin, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use quinn::{Connection, ConnectionError};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
-use tokio::{sync::watch, task::JoinSet, time::sleep};
+use tokio::{task::JoinSet, time::sleep};
 use tollgate_wire::{
     identity::Identity,
     peer::{Hello, Request},
@@ -26,6 +26,7 @@ use crate::{
     transport::{
         DialError, Transport, close::CloseCode, dial_pacing::Pacer, max_connection_age, may_heal,
     },
+    watch,
 };
 
 const FIRST_BACKOFF: Duration = Duration::from_millis(20);

@@ -22,10 +22,7 @@ use std::{sync::Arc, time::Duration};
 
 use quinn::{Connection, RecvStream, SendStream};
 use smallvec::SmallVec;
-use tokio::{
-    sync::watch,
-    task::{AbortHandle, JoinSet},
-};
+use tokio::task::{AbortHandle, JoinSet};
 use tollgate_cluster::Failure;
 use tollgate_limit::{Nanos, Verdict};
 use tollgate_wire::{
@@ -44,6 +41,7 @@ use crate::{
         frames::{Filled, FrameReader},
         peer_protocol,
     },
+    watch,
 };
 
 /// A new connection with its stream for requests and replies.

@@ -8,7 +8,6 @@ use std::{
     sync::Arc,
 };
 
-use tokio::sync::watch;
 use tollgate_limit::NodeId;
 use tollgate_wire::{
     identity::{Identity, Phase},
@@ -25,6 +24,7 @@ use crate::{
     routes::{RouteTable, Routes},
     status::StatusBoard,
     view::View,
+    watch,
 };
 
 /// Owns the links and publishes the routes.

@@ -20,10 +20,7 @@ use std::{
 
 use parking_lot::Mutex;
 use quinn::SendStream;
-use tokio::{
-    sync::watch,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::{
     frame,
@@ -36,6 +33,7 @@ use super::OperatorState;
 use crate::{
     clock::Clock as _,
     transport::frames::{Filled, FrameReader, FramesError, StreamError},
+    watch,
 };
 
 /// A pull fails if the peer is silent for this long. The entries that have arrived are kept.

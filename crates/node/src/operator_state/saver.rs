@@ -14,10 +14,7 @@ use std::{
 };
 
 use parking_lot::MutexGuard;
-use tokio::{
-    sync::watch,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 use tollgate_limit::OverrideError;
 use tollgate_wire::{identity::Phase, peer::StateEntry};
 use tracing::{error, info, warn};
@@ -27,6 +24,7 @@ use crate::{
     config::ControlHost,
     persistence::{SavedOperatorState, Storage, spawn_writer},
     task::EssentialTasks,
+    watch,
 };
 
 /// The longest that an acknowledgement waits for a peer to have the change.

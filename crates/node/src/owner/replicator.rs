@@ -20,6 +20,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_cluster::{MergeCounts, ReplicationSender, merge_series, report::FollowerReport};
 use tollgate_limit::{Nanos, NodeId, SHARD_COUNT, SLOT_COUNT, Series, SlotId, SlotSet};
 use tollgate_store::Store;
@@ -326,7 +327,7 @@ impl Followers {
     fn insert(&mut self, peer: &NodeId, boot: BootId, stream: &Arc<FollowerStream>) {
         let is_of_peer = |entry: &Entry| entry.peer == *peer;
         let stream_count = self.entries.iter().filter(|it| is_of_peer(it)).count();
-        if stream_count >= MAX_STREAMS
+        if (stream_count >= MAX_STREAMS || NodeMutant::LatestStreamWins.is_active())
             && let Some(oldest) = self.entries.iter().position(is_of_peer)
         {
             self.entries.remove(oldest);

@@ -23,7 +23,6 @@
 use std::{collections::BTreeMap, io, sync::Arc};
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
 use tollgate_cluster::report::PersistenceReport;
 use tollgate_limit::{LimitId, Nanos, NodeId, SlotSet};
 use tollgate_store::{LimitMemory, StoreStats};
@@ -45,6 +44,7 @@ use crate::{
     owner::LocalNode,
     persistence_state::{Journal, PersistenceState, RecoveryStatuses, SaveFilter, Staging},
     view::View,
+    watch,
 };
 
 #[derive(Debug)]

@@ -16,12 +16,13 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
 use tollgate_limit::NodeId;
 use tollgate_wire::{
     identity::{BootId, Identity, Phase},
     replica::saved::{Departure, MAX_DEPARTURES, MAX_LOST_WITH, Progress, Status},
 };
+
+use crate::watch;
 
 #[derive(Debug)]
 pub(crate) struct RecoveryStatuses {

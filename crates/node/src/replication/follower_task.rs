@@ -16,7 +16,6 @@ use std::{mem::DropGuard, pin::pin, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use quinn::{Connection, RecvStream, SendStream};
-use tokio::sync::watch;
 use tollgate_limit::{NodeId, SlotSet};
 use tollgate_wire::{
     CodecError, PROTOCOL_VERSION, frame,
@@ -41,6 +40,7 @@ use crate::{
         frames::{Filled, FrameReader},
         peer_protocol,
     },
+    watch,
 };
 
 impl Replicate for LocalNode {

@@ -23,7 +23,6 @@ use std::{
 };
 
 use quinn::SendStream;
-use tokio::sync::watch;
 use tollgate_limit::{NodeId, SlotSet};
 use tollgate_wire::{
     PROTOCOL_VERSION, frame,
@@ -42,6 +41,7 @@ use crate::{
     clock::Clock as _,
     owner::{FollowerStream, LocalNode},
     transport::frames::{Filled, FrameReader, FramesError, StreamError},
+    watch,
 };
 
 /// Serves a follower's stream until it ends.

@@ -18,6 +18,7 @@ use quinn::{
     },
 };
 use quinn_proto::{HashedConnectionIdGenerator, RttEstimator};
+use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_tls::hmac;
 
 use crate::{
@@ -196,7 +197,10 @@ struct Floored(Box<dyn Controller>);
 
 impl Controller for Floored {
     fn window(&self) -> u64 {
-        self.0.window().max(MIN_WINDOW)
+        match NodeMutant::CongestionWindowCollapses.is_active() {
+            true => self.0.window(),
+            false => self.0.window().max(MIN_WINDOW),
+        }
     }
 
     fn on_ack(

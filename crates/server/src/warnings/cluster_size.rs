@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use tokio::{sync::watch, time::timeout};
+use tokio::time::timeout;
+use tollgate_node::watch;
 
 /// Longer than the restart of one node.
 const GRACE: Duration = Duration::from_secs(60);
@@ -13,7 +14,7 @@ pub(crate) async fn watch<V>(
     mut views: watch::Receiver<V>,
     active: impl Fn(&V) -> usize,
     set_warning: impl Fn(Option<String>),
-) -> Result<(), watch::error::RecvError> {
+) -> Result<(), watch::RecvError> {
     let is_complete = |view: &V| active(view) >= min_members;
     loop {
         views.wait_for(|view| !is_complete(view)).await?;
@@ -44,7 +45,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_whole_minute_below_the_minimum_warns() {
-        let (members, views) = tokio::sync::watch::channel(1);
+        let (members, views) = tollgate_node::watch::channel(1);
         let is_warned = &Cell::new(false);
         let watcher = super::watch(
             3,

@@ -70,12 +70,13 @@ fn only_the_newest_checks_of_the_cluster_can_suggest_a_proxy() {
 #[test]
 fn the_wrong_clock_is_named_even_by_its_own_node() {
     let clocks = |seconds: [u64; 3]| messages(&seconds.map(|it| json!({"unix_ms": it * 1000})));
-    assert_eq!(clocks([0, 30, 59]), [""; 0]);
+    assert_eq!(clocks([0, 3, 5]), [""; 0]);
     for (seconds, expected) in [
         (
             [0, 1800, 1801],
             "the clock of n1 is 30 min behind that of n2",
         ),
+        ([0, 4, 8], "the clock of n3 is 8 s ahead of that of n1"),
         ([1, 0, 120], "the clock of n3 is 2 min ahead of that of n1"),
     ] {
         let found = clocks(seconds);

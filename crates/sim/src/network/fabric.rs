@@ -15,6 +15,7 @@ use rand::{SeedableRng, rngs::StdRng};
 
 use super::{
     Datagram, Fate, Record, Trace,
+    breaks::Breaks,
     link::{Links, Travel},
 };
 
@@ -30,6 +31,7 @@ pub(super) struct Fabric {
     pub(super) links: Links,
     pub(super) predicate: Option<Predicate>,
     pub(super) trace: Trace,
+    pub(super) breaks: Breaks,
     random: StdRng,
     inboxes: BTreeMap<SocketAddr, Inbox>,
     /// Keyed by (due time, sequence number, number of the copy).
@@ -57,6 +59,7 @@ pub(super) struct Outgoing<'a> {
 /// A datagram that arrived.
 #[derive(Debug)]
 pub(super) struct Arrived {
+    due: Duration,
     pub(super) from: SocketAddr,
     pub(super) ecn: Option<EcnCodepoint>,
     pub(super) contents: Vec<u8>,
@@ -84,6 +87,7 @@ impl Fabric {
             links: Links::default(),
             predicate: None,
             trace: Trace::new(),
+            breaks: Breaks::default(),
             random: StdRng::seed_from_u64(seed),
             inboxes: BTreeMap::new(),
             in_flight: BTreeMap::new(),
@@ -148,23 +152,26 @@ impl Fabric {
         } = outgoing;
         let sequence = self.trace.sent();
         let (fate, travel) = self.decide_fate(now, sequence, outgoing);
-        self.trace.push(Record {
+        let record = Record {
             sent_at: now,
             from: id.address,
             to,
             length: contents.len(),
             fate,
-        });
+        };
+        self.trace.push(record);
+        self.breaks.record_sent(&record);
         let Some((receiver, times)) = travel else {
             return;
         };
         for (copy, travel_time) in (0..).zip(times.into_iter().flatten()) {
+            let due = now.saturating_add(travel_time);
             let datagram = Arrived {
+                due,
                 from: id.address,
                 ecn,
                 contents: contents.to_vec(),
             };
-            let due = now.saturating_add(travel_time);
             let in_flight = InFlight {
                 to: receiver,
                 datagram,
@@ -244,15 +251,21 @@ impl Fabric {
     }
 
     /// Takes a socket's next datagram, or registers `reader` to be woken when one arrives.
-    pub(super) fn receive(&mut self, id: SocketId, reader: &Waker) -> Option<Arrived> {
+    pub(super) fn receive(
+        &mut self,
+        now: Duration,
+        id: SocketId,
+        reader: &Waker,
+    ) -> Option<Arrived> {
         let inbox = self.inbox(id)?;
         let arrived = if inbox.is_suspended {
             None
         } else {
             inbox.arrived.pop_front()
         };
-        if arrived.is_none() {
-            inbox.reader = Some(reader.clone());
+        match &arrived {
+            Some(datagram) => self.breaks.record_read(id.address, datagram.due, now),
+            None => inbox.reader = Some(reader.clone()),
         }
         arrived
     }

@@ -57,10 +57,11 @@ impl AsyncUdpSocket for SimSocket {
         buffers: &mut [io::IoSliceMut<'_>],
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
+        let now = self.network.now();
         let mut fabric = self.network.shared.fabric.lock();
         let mut received = 0;
         for (buffer, meta) in buffers.iter_mut().zip(metas) {
-            let Some(arrived) = fabric.receive(self.id, context.waker()) else {
+            let Some(arrived) = fabric.receive(now, self.id, context.waker()) else {
                 break;
             };
             // A datagram longer than the buffer is truncated, as on a real socket.

@@ -101,7 +101,7 @@ impl Rig {
             timeouts: shared.settings.timeouts,
         };
         let surroundings = Surroundings {
-            clock: TokioClock::new(self.unix_millis()),
+            clock: TokioClock::new(self.unix_millis(seat)),
             socket: shared.network.bind(seat.address())?,
             runtime: Arc::new(TokioRuntime),
             seed: part_seed(shared.seed, u64::from(seat.0) | state.boots << 8),
@@ -136,14 +136,24 @@ impl Rig {
         self.shared
             .clock_shift_ms
             .fetch_add(millis, Ordering::Relaxed);
-        for (_, node) in self.nodes() {
-            node.clock().set_unix_millis(self.unix_millis());
+        for (seat, node) in self.nodes() {
+            node.clock().set_unix_millis(self.unix_millis(seat));
         }
     }
 
-    fn unix_millis(&self) -> u64 {
-        let unshifted = UNIX_SECONDS * 1000 + milliseconds(self.shared.network.now());
-        unshifted.saturating_add_signed(self.shared.clock_shift_ms.load(Ordering::Relaxed))
+    /// Sets one seat's wall clock this far ahead of the common one, also for its later boots.
+    pub fn set_clock_offset(&self, seat: Seat, millis: i64) {
+        self.shared.clock_offsets_ms.lock().insert(seat, millis);
+        if let Some(node) = self.node(seat) {
+            node.clock().set_unix_millis(self.unix_millis(seat));
+        }
+    }
+
+    fn unix_millis(&self, seat: Seat) -> u64 {
+        let shared = &*self.shared;
+        let offset = shared.clock_offsets_ms.lock().get(&seat).copied();
+        let shift = shared.clock_shift_ms.load(Ordering::Relaxed) + offset.unwrap_or(0);
+        (UNIX_SECONDS * 1000 + milliseconds(shared.network.now())).saturating_add_signed(shift)
     }
 
     /// Issues a certificate for a seat that expires `span` after the start of the run.
@@ -153,7 +163,7 @@ impl Rig {
     pub fn credentials(&self, seat: Seat, span: Duration) -> Result<Credentials, RigError> {
         let (cluster, authority) = (&self.shared.cluster, &self.shared.authority);
         let node = &seat.node_id()?;
-        let pem = authority.issue_node(node, Validity::new(UNIX_SECONDS, span))?;
+        let pem = authority.issue_node(node, validity(span))?;
         let authority = authority.pem().certificate;
         let pem = CredentialPem {
             authority: &authority,
@@ -167,6 +177,12 @@ impl Rig {
         };
         Ok(Credentials::from_pem(&pem, &holder)?)
     }
+}
+
+/// From before the slowest clock until `span` after the start of the run.
+pub(super) fn validity(span: Duration) -> Validity {
+    const BACKDATED: Duration = Duration::from_hours(2);
+    Validity::new(UNIX_SECONDS - BACKDATED.as_secs(), BACKDATED + span)
 }
 
 /// The default seeds of a seat: the first other nodes that are running.

@@ -1,9 +1,10 @@
 //! The `storm` profile: fifty faults in a row, on keys that have already used most of their limit.
 //!
-//! No limit is reached and nothing expires. A [`Customer`] keeps the ledger of one key, which no response may exceed
-//! (P16). The opening usage must survive too, because the faults never destroy every copy.
+//! No limit is reached and nothing expires. A [`Customer`] keeps the ledger of one key, which bounds its counter from
+//! both sides (P16). Each node has its own wall clock, and no skew may inflate a count or lose the opening usage.
 
 mod customer;
+mod ledger;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -22,6 +23,10 @@ use crate::{
 
 const FAULTS: usize = 50;
 const WINDOW: Nanos = Nanos::from_millis(300 * 86_400_000);
+/// The largest difference between clocks that loses no counts, as `docs/guide/guarantees.md` states it.
+const SAFE_SKEW_MS: i64 = 5_000;
+/// The largest difference between two clocks of a run. Consecutive seeds take each in turn.
+const SKEWS_MS: [i64; 4] = [0, SAFE_SKEW_MS, 30_000, 3_600_000];
 /// Every change has reached its replicas and their disks after this long.
 const SAVED_AFTER: Duration = Duration::from_secs(5);
 /// A settled cluster has compacted its counters, and dropped the tombstones that it no longer needs, after this long.
@@ -38,6 +43,8 @@ struct Weather {
     total_crashes: u64,
     /// Since the last calm, all nodes have crashed and one has got an earlier copy of its disk.
     has_old_disk: bool,
+    has_unsafe_skew: bool,
+    /// The last fault has ended, or a ledger is broken.
     is_over: bool,
 }
 
@@ -56,11 +63,13 @@ enum Fault {
     StaleDisk,
     /// Like `CrashOfAll`, and one node returns with an earlier copy of its disk.
     StaleDiskOfAll,
+    /// A node's wall clock jumps, within the run's skew.
+    ClockStep,
 }
 
 impl Fault {
     fn draw(random: &mut StdRng) -> Self {
-        match random.random_range(0..12) {
+        match random.random_range(0..13) {
             0..=2 => Self::Blackout,
             3 => Self::Flaps(random.random_range(1..=4)),
             4 => Self::Partition,
@@ -69,7 +78,8 @@ impl Fault {
             7 | 8 => Self::Crash,
             9 => Self::CrashOfAll,
             10 => Self::StaleDisk,
-            _ => Self::StaleDiskOfAll,
+            11 => Self::StaleDiskOfAll,
+            _ => Self::ClockStep,
         }
     }
 
@@ -84,6 +94,7 @@ impl Fault {
             Self::CrashOfAll => "crash of all",
             Self::StaleDisk => "crash with a stale disk",
             Self::StaleDiskOfAll => "crash of all, with one stale disk",
+            Self::ClockStep => "clock step",
         }
     }
 }
@@ -92,6 +103,7 @@ struct Storm {
     rig: Rig,
     seats: Vec<Seat>,
     random: StdRng,
+    skew_ms: i64,
     weather: Arc<Mutex<Weather>>,
     /// The disks at an earlier time at which the cluster was calm.
     backups: BTreeMap<Seat, Vec<Vec<u8>>>,
@@ -123,6 +135,9 @@ pub(super) async fn scenario(
         *report.faults.entry(fault.name()).or_default() += 1;
         storm.inject(fault).await?;
         storm.pause().await;
+        if storm.weather.lock().is_over {
+            break;
+        }
     }
     report.settled = storm.rest(COMPACTED_AFTER).await;
     if report.settled.is_none() {
@@ -164,14 +179,23 @@ impl Storm {
         let rig = Rig::new(simulation, settings)?;
         rig.enable_persistence();
         let nodes = *[2, 3, 3, 3, 5, 5, 7].choose(&mut random).unwrap_or(&3);
-        let storm = Self {
+        let skew_ms = SKEWS_MS[usize::from(simulation.seed().to_le_bytes()[0]) % SKEWS_MS.len()];
+        let weather = Weather {
+            has_unsafe_skew: skew_ms > SAFE_SKEW_MS,
+            ..Weather::default()
+        };
+        let mut storm = Self {
             rig,
             seats: (1..=nodes).map(Seat).collect(),
             random,
-            weather: Arc::default(),
+            skew_ms,
+            weather: Arc::new(Mutex::new(weather)),
             backups: BTreeMap::new(),
             has_all_copies: true,
         };
+        for seat in storm.seats.clone() {
+            storm.set_clock(seat);
+        }
         storm.boot(&storm.seats)?;
         storm.rig.settle(FORM_TIMEOUT).await?;
         Ok(storm)
@@ -183,6 +207,13 @@ impl Storm {
                 .start_with(*seat, Launch::with_seeds(&self.seats))?;
         }
         Ok(())
+    }
+
+    /// Half of the clocks are at either end of the range.
+    fn set_clock(&mut self, seat: Seat) {
+        let half = self.skew_ms / 2;
+        let offset = self.random.random_range(-self.skew_ms..=self.skew_ms);
+        self.rig.set_clock_offset(seat, offset.clamp(-half, half));
     }
 
     /// Most faults follow each other before the cluster has recovered.
@@ -247,6 +278,7 @@ impl Storm {
                 self.wait(200..5_000).await;
                 self.rig.resume(one);
             }
+            Fault::ClockStep => self.set_clock(one),
             Fault::Crash => self.crash(&[one], None).await?,
             Fault::CrashOfAll => self.crash(&all, None).await?,
             Fault::StaleDisk => self.crash(&[one], Some(one)).await?,

@@ -6,13 +6,14 @@ use std::{
     time::Duration,
 };
 
+use clap::ValueEnum as _;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{task::JoinSet, time::sleep};
 use tollgate_node::Timeouts;
 use tollgate_sim::{
     Fate, Finished, LinkConditions, Simulation, Trace,
     rig::{Rig, Seat, Settings},
-    shipped,
+    shipped::{self, Profile},
 };
 
 use crate::{
@@ -53,6 +54,14 @@ fn one_seed_gives_one_trace_of_three_nodes() {
         assert_eq!(one.output, two.output, "answers admitted and degraded");
         assert_has_traffic(&one.trace, loss);
         assert_same(&one.trace, &two.trace);
+    }
+}
+
+#[test]
+fn one_seed_of_each_profile_replays() {
+    for profile in Profile::value_variants() {
+        let report = shipped::run_twice(|| shipped::run_profile(5, *profile));
+        assert!(report.is_good(), "{}: {:?}", report.command, report.trouble);
     }
 }
 

@@ -9,7 +9,7 @@ use std::{
     collections::BTreeMap,
     ops::Range,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicI64, Ordering::Relaxed},
     },
     time::Duration,
@@ -21,7 +21,10 @@ use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
-use tollgate_cluster::Cause;
+use tollgate_cluster::{
+    Cause,
+    sabotage::{self, NodeMutant},
+};
 use tollgate_limit::{
     Action, ActionError, AlgorithmSpec, Amount, Cost, LimitSpec, Nanos, Usage, UsageItem,
 };
@@ -40,10 +43,10 @@ const KEYS_PER_LIMIT: u32 = 8;
 const STALL_AT_MS: u64 = 2_000;
 /// A call waits for the stall at most.
 const PATIENCE: Duration = Duration::from_secs(16);
-/// A call that takes longer than two round trips of the quiet network has waited for a response in vain.
-const PROMPT: Duration = Duration::from_millis(10);
 /// A refund waits this long for its charge.
 const LONGEST_REFUND_WAIT: Duration = Duration::from_secs(300);
+/// The most changes that wait at a node.
+const BACKLOG: usize = 4_096;
 /// Long enough for the cluster to compact the series of the failover.
 const RECOVERY: Duration = Duration::from_secs(35);
 
@@ -95,10 +98,19 @@ fn calls_that_waited_through_a_stall_are_settled_and_released_at_another_node() 
     }
 }
 
+#[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
+fn a_warning_does_not_excuse_a_refund_that_is_billed_twice() {
+    sabotage::set_node(Some(NodeMutant::RefundBilledTwice));
+    let audit = Simulation::run_with_process(0, run).unwrap().output;
+    sabotage::set_node(None);
+    assert!(audit.has_bill_warned && audit.beyond_doubt[0].contains("billed [0, 0]"));
+}
+
 /// `LEDGER_SEEDS=17..18` repeats one seed.
 #[test]
 #[ignore = "long tier"]
-fn five_hundred_stalls_leave_no_counter_wrong_in_silence() {
+fn five_hundred_stalls_keep_the_ledger() {
     assert_ledgers(chosen_seeds("0..500"));
 }
 
@@ -114,6 +126,7 @@ fn assert_ledgers(seeds: Range<u64>) {
     let (mut inexact, mut silent, mut warned) = (0, 0, 0);
     for seed in seeds.clone() {
         let audit = Simulation::run_with_process(seed, run).unwrap().output;
+        assert_eq!(audit.beyond_doubt, [""; 0], "seed {seed}, {}", audit.fault);
         warned += u64::from(audit.has_warned);
         assert_eq!((audit.wrong_bill, audit.refused), (None, 0), "seed {seed}");
         if !audit.wrong_counters.is_empty() {
@@ -165,6 +178,8 @@ struct Audit {
     wrong_bill: Option<String>,
     has_bill_warned: bool,
     wrong_counters: Vec<String>,
+    /// The wrong counts and usage records that no lost response or change explains. No warning excuses them.
+    beyond_doubt: Vec<String>,
     has_warned: bool,
 }
 
@@ -193,48 +208,56 @@ async fn audit(rig: &Rig, entries: &[Entry], fault: Fault<'_>, jobs: Vec<Job>) -
         node.enable_events(bill.clone(), Box::new(String::new));
     }
     let loses_refunds = matches!(fault, Fault::Split(_, length) if length > LONGEST_REFUND_WAIT);
-    let run = |job: Job| job.run(rig.network().clone(), Arc::clone(&bill), loses_refunds);
-    let jobs = JoinSet::from_iter(jobs.into_iter().map(run));
+    let run =
+        |(number, job): (usize, Job)| job.run(number, rig.network().clone(), Arc::clone(&bill));
+    let jobs = JoinSet::from_iter(jobs.into_iter().enumerate().map(run));
 
     sleep(Duration::from_millis(STALL_AT_MS)).await;
     let fault = fault.inject(rig).await;
-    let (mut ledger, mut refused) = (BTreeMap::<_, Vec<u64>>::new(), 0);
-    let mut in_doubt = BTreeMap::<_, u64>::new();
-    for job in jobs.join_all().await {
-        refused += usize::from(job.units.is_none());
-        *in_doubt.entry(job.counter.clone()).or_default() += job.in_doubt;
-        ledger.entry(job.counter).or_default().extend(job.units);
-    }
+    let jobs = jobs.join_all().await;
     sleep(RECOVERY).await;
+
+    let loses_changes = loses_refunds || jobs.iter().filter(|it| it.is_pending).count() > BACKLOG;
+    let (mut ledger, mut beyond_doubt) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+    for job in &jobs {
+        let doubt = job.doubt(rig.network(), loses_changes);
+        beyond_doubt.extend(bill.check(job, doubt.change > 0));
+        ledger
+            .entry(&job.counter)
+            .or_default()
+            .push((job.units, doubt));
+    }
+    let metered = jobs.iter().filter(|job| !job.counter.is_permit());
+    let owed: u64 = metered.filter_map(|job| job.units).sum();
+    let (units, pending) = (bill.units.load(Relaxed), bill.pending.load(Relaxed));
+    let wrong_bill = (units != owed.cast_signed() || pending != 0)
+        .then(|| format!("{units} units and {pending} pending, not {owed} units"));
 
     let reader = Seat(if entries[0].can_stall { 2 } else { 1 });
     let mut wrong_counters = Vec::new();
-    let metered = ledger.iter().filter(|(counter, _)| !counter.is_permit());
-    let owed: u64 = metered.flat_map(|(_, units)| units).sum();
-    let is_exact = bill.units.load(Relaxed) == owed.cast_signed();
-    let wrong_bill = (!is_exact || bill.pending.load(Relaxed) != 0)
-        .then(|| format!("{bill:?}, not {owed} units"));
     ledger.retain(|counter, _| !counter.expires());
-    for (counter, jobs) in ledger {
-        let in_doubt = in_doubt[&counter];
-        let Counter { limit, value } = counter;
-        let expected: u64 = jobs.iter().sum();
-        let used = rig.read(reader, &limit, &value).await.unwrap().used;
+    for (Counter { limit, value }, jobs) in ledger {
+        let expected: u64 = jobs.iter().filter_map(|(units, _)| *units).sum();
+        let charges: u64 = jobs.iter().map(|(_, doubt)| doubt.charge).sum();
+        let changes: u64 = jobs.iter().map(|(_, doubt)| doubt.change).sum();
+        let used = rig.read(reader, limit, value).await.unwrap().used;
         // A bucket keeps the fraction of a unit that may have drained before a refund, and a reading rounds it up.
-        let rounding = u64::from(matches!(&*limit, "token" | "leaky"));
+        let rounding = u64::from(matches!(&**limit, "token" | "leaky"));
         // This bucket drains a unit a second on each side of a split. Each refund may leave what
         // can have drained.
         let drained = u64::from(limit == "draining")
             * 2
             * rig.network().now().saturating_sub(started).as_secs();
+        let least = expected.saturating_sub(drained);
         let most = expected + rounding + drained * jobs.len() as u64;
-        // P16: no warning excuses more.
-        assert!(
-            used <= most + in_doubt,
-            "{fault}: {limit}/{value} has {used}, for {expected} and {in_doubt} in doubt"
-        );
-        if !(expected.saturating_sub(drained)..=most).contains(&used) {
-            wrong_counters.push(format!("{limit}/{value} has {used}, not {expected}"));
+        let problem = format!("{limit}/{value} has {used}, not {expected}");
+        if !(least.saturating_sub(changes)..=most + charges + changes).contains(&used) {
+            beyond_doubt.push(format!(
+                "{problem}; in doubt: {charges} charged, {changes} changed"
+            ));
+        }
+        if !(least..=most).contains(&used) {
+            wrong_counters.push(problem);
         }
     }
     let has_warned = entries
@@ -242,11 +265,12 @@ async fn audit(rig: &Rig, entries: &[Entry], fault: Fault<'_>, jobs: Vec<Job>) -
         .any(|it| it.node.report().lost_adjustments > 0);
     Audit {
         fault,
-        refused,
+        refused: jobs.iter().filter(|job| job.units.is_none()).count(),
         declined: bill.declined.load(Relaxed),
         wrong_bill,
         has_bill_warned: bill.abandoned.load(Relaxed) > 0,
         wrong_counters,
+        beyond_doubt,
         has_warned,
     }
 }
@@ -317,10 +341,39 @@ struct Bill {
     pending: AtomicI64,
     declined: AtomicI64,
     abandoned: AtomicI64,
+    /// The corrected costs of each job, by its number.
+    corrections: Mutex<BTreeMap<usize, Vec<u64>>>,
+}
+
+impl Bill {
+    /// A job's change is recorded once. One that is in doubt may be missing.
+    fn check(&self, job: &FinishedJob, is_in_doubt: bool) -> Option<String> {
+        let recorded = self
+            .corrections
+            .lock()
+            .unwrap()
+            .remove(&job.number)
+            .unwrap_or_default();
+        let expected = job
+            .units
+            .filter(|units| *units != job.reserved && !job.counter.is_permit());
+        let is_right = recorded == expected.as_slice() || (is_in_doubt && recorded.is_empty());
+        (!is_right).then(|| {
+            format!(
+                "job {} is billed {recorded:?}, not {expected:?}",
+                job.number
+            )
+        })
+    }
 }
 
 impl CorrectionObserver for Bill {
     fn correct(&self, _limit: &str, usage: &Usage, actual: Cost, _made: Option<u64>) {
+        let mut corrections = self.corrections.lock().unwrap();
+        corrections
+            .entry(usage.subject.parse().unwrap())
+            .or_default()
+            .push(actual.units());
         self.units.fetch_add(
             actual.units().cast_signed() - usage.cost.units().cast_signed(),
             Relaxed,
@@ -372,11 +425,40 @@ struct Job {
 }
 
 struct FinishedJob {
+    number: usize,
     counter: Counter,
+    reserved: u64,
     /// What the acknowledged calls have left in the counter. `None` if the check was refused.
     units: Option<u64>,
-    /// What lost responses and lost refunds may have added.
-    in_doubt: u64,
+    checked: Range<Duration>,
+    /// When its settlement, refund or release was called, and by how many units that changes the counter.
+    changed: Option<(Range<Duration>, u64)>,
+    is_pending: bool,
+}
+
+/// The units that the network's record leaves in doubt.
+struct Doubt {
+    /// What the owner and the standby may have charged without a response.
+    charge: u64,
+    /// A change that may be lost, or applied twice.
+    change: u64,
+}
+
+impl FinishedJob {
+    fn doubt(&self, network: &Network, loses_pending: bool) -> Doubt {
+        let is_charge_in_doubt = network.is_in_doubt(self.checked.start, self.checked.end);
+        let change = self
+            .changed
+            .as_ref()
+            .filter(|(call, _)| match self.is_pending {
+                true => loses_pending || network.has_break_near(call.start, call.end),
+                false => network.is_in_doubt(call.start, call.end),
+            });
+        Doubt {
+            charge: u64::from(is_charge_in_doubt) * 2 * self.reserved,
+            change: change.map_or(0, |(_, units)| *units),
+        }
+    }
 }
 
 impl Job {
@@ -408,9 +490,8 @@ impl Job {
         }
     }
 
-    async fn run(self, network: Network, bill: Arc<Bill>, loses_refunds: bool) -> FinishedJob {
+    async fn run(self, number: usize, network: Network, bill: Arc<Bill>) -> FinishedJob {
         sleep(self.starts_after).await;
-        let is_late = |asked| network.now().saturating_sub(asked) > PROMPT;
         let asked = network.now();
         let is_permit = self.counter.is_permit();
         let Counter { limit, value } = self.counter.clone();
@@ -423,24 +504,26 @@ impl Job {
             decision.is_allowed().then(|| receipt(&node, &decision))
         });
         let receipt = timeout(PATIENCE, charging).await.unwrap().unwrap();
-        // The owner and the standby may each have charged it.
-        let lost_responses = u64::from(is_late(asked)) * 2 * self.reserved;
-        let finish = |units, is_adjustment_in_doubt: bool| FinishedJob {
+        let mut job = FinishedJob {
+            number,
             counter: self.counter.clone(),
-            units,
-            in_doubt: lost_responses
-                + u64::from(is_adjustment_in_doubt) * self.reserved.abs_diff(self.actual),
+            reserved: self.reserved,
+            units: receipt.as_ref().map(|_| self.reserved),
+            checked: asked..network.now(),
+            changed: None,
+            is_pending: false,
         };
         let Some(mut receipt) = receipt else {
-            return finish(None, false);
+            return job;
         };
         if !is_permit {
-            let usage = UsageItem::of_charge(&receipt.items[0], Nanos::ZERO);
+            let mut usage = UsageItem::of_charge(&receipt.items[0], Nanos::ZERO);
+            usage.usage.subject = number.to_string();
             receipt.terms.usage.push(usage);
             bill.units.fetch_add(self.reserved.cast_signed(), Relaxed);
         }
         let action = match self.actual {
-            actual if actual == self.reserved => return finish(Some(actual), false),
+            actual if actual == self.reserved => return job,
             0 if is_permit => Action::Release,
             0 => Action::Refund,
             actual => settling(actual),
@@ -453,17 +536,16 @@ impl Job {
             let acting = runtime.spawn(async move { node.act(node.now(), receipt, action).await });
             match timeout(PATIENCE, acting).await.unwrap().unwrap() {
                 Ok(limits) => {
-                    let is_pending = limits.iter().any(|it| it.now.is_none());
-                    return finish(
-                        Some(self.actual),
-                        is_pending || is_late(asked) || loses_refunds,
-                    );
+                    job.is_pending = limits.iter().any(|it| it.now.is_none());
+                    job.units = Some(self.actual);
+                    break;
                 }
                 Err(ActionError::Unreachable) => drop(bill.declined.fetch_add(1, Relaxed)),
                 Err(ActionError::Unknown) if self.counter.expires() => break,
                 Err(error) => panic!("{error}"),
             }
         }
-        finish(Some(self.reserved), true)
+        job.changed = Some((asked..network.now(), self.reserved.abs_diff(self.actual)));
+        job
     }
 }

@@ -167,7 +167,7 @@ impl Fixture {
 }
 
 /// A mutant of either crate.
-trait Mutant: Copy + Debug {
+pub(crate) trait Mutant: Copy + Debug {
     const SET: fn(Option<Self>);
 }
 

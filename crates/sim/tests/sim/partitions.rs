@@ -329,7 +329,7 @@ fn a_starved_host_marks_its_responses_and_declares_nobody_down() {
             rig.value_at(Seat(1), "user", 0).unwrap(),
         );
         let mut views = node.view_changes();
-        views.mark_unchanged();
+        drop(views.borrow_and_update());
         for _ in 0..40 {
             ask(&node, &[("user", &user)], 1).await;
             sleep(Duration::from_millis(1)).await;

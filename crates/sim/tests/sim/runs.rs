@@ -56,43 +56,36 @@ fn a_crash_stays_within_the_bound() {
 }
 
 #[test]
-#[ignore = "long tier"]
 fn overlapping_crashes_stay_within_the_bound() {
     assert_passes(shipped::run_profile(8, Profile::Crashes));
 }
 
 #[test]
-#[ignore = "long tier"]
 fn a_standby_that_rejoins_in_a_one_way_partition_takes_over_with_its_replica() {
     assert_passes(shipped::run_profile(203, Profile::LongPartition));
 }
 
 #[test]
-#[ignore = "long tier"]
 fn a_loss_ends_on_a_node_that_missed_the_return_of_its_member() {
     assert_passes(shipped::run_profile(29, Profile::Mixed));
 }
 
 #[test]
-#[ignore = "long tier"]
 fn network_faults_stay_within_the_bound() {
     assert_passes(shipped::run_profile(3, Profile::Network));
 }
 
 #[test]
-#[ignore = "long tier"]
 fn mixed_faults_stay_within_the_bound() {
     assert_passes(shipped::run_profile(4, Profile::Mixed));
 }
 
 #[test]
-#[ignore = "long tier"]
 fn pauses_stay_within_the_bound() {
     assert_passes(shipped::run_profile(6, Profile::Pauses));
 }
 
 #[test]
-#[ignore = "long tier"]
 fn false_suspicions_stay_within_the_bound() {
     let history = assert_passes(shipped::run_profile(10, Profile::FalseSuspicion));
     assert!(
@@ -108,13 +101,14 @@ fn a_long_partition_stays_within_the_bound() {
     assert!(fault.until().saturating_sub(fault.since()) > Nanos::from_millis(20_000));
 }
 
-/// A bucket's series reached a node before the sum that it includes.
+/// One seed for each skew of the clocks.
 #[test]
-#[ignore = "long tier"]
-fn fifty_faults_invent_no_units() {
-    let report = shipped::run_profile(2, Profile::Storm);
-    assert_eq!(report.trouble, [""; 0]);
-    assert!(report.degraded > 0);
+fn fifty_faults_keep_every_ledger() {
+    for seed in 0..4 {
+        let report = shipped::run_profile(seed, Profile::Storm);
+        assert_eq!(report.trouble, [""; 0], "{}", report.command);
+        assert!(report.degraded > 0);
+    }
 }
 
 /// A partition delays the refund of a two-limit receipt beyond the shorter window.
@@ -128,7 +122,6 @@ fn an_expired_refund_frees_nothing_at_the_next_owner() {
 /// refunded at the owner (99, 261), a congestion window that stayed small (437), and adjustments that a partition
 /// repeats (233, 472, 873).
 #[test]
-#[ignore = "long tier"]
 fn fault_plans_that_exposed_a_bug_keep_every_guarantee() {
     for seed in [43, 57, 97, 99, 233, 261, 437, 472, 873] {
         assert_passes(shipped::run(seed));

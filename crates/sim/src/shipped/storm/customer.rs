@@ -1,4 +1,4 @@
-//! The calls for one key of the `storm` profile, and the ledger that bounds its counter.
+//! The calls for one key of the `storm` profile, whose responses must agree with its [`Ledger`].
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,9 +8,12 @@ use tokio::time::sleep;
 use tollgate_limit::{Action, Call, Cost, DecidedBy, Decision, Receipt};
 use tollgate_node::Node;
 
-use super::{Weather, is_bucket};
+use super::{
+    Weather, is_bucket,
+    ledger::{LateCheck, Ledger},
+};
 use crate::{
-    Report,
+    Miscount, Network, Report,
     rig::{Rig, Seat, ask},
 };
 
@@ -18,8 +21,8 @@ pub(super) const LIMIT: u64 = 10_000;
 const OPENING_UNITS: u64 = 6_000;
 /// A permit is one unit, and every change of a key replicates all its permits.
 const OPENING_PERMITS: u64 = 600;
-/// A check that takes longer than two round trips of the quiet network has waited for a response in vain.
-const PROMPT: Duration = Duration::from_millis(10);
+/// What a bucket drains in an hour for each fault.
+const MAX_DRAINED: u64 = 7;
 /// The most responses that one check can lose: its owner's and its standby's.
 const MAX_LOST_RESPONSES: u64 = 2;
 
@@ -46,43 +49,14 @@ pub(super) struct Customer {
     ledger: Ledger,
     /// The most that the key had before any reset.
     most_before_reset: u64,
-    has_old_disk: bool,
+    /// As of the start of the current call.
+    weather: Weather,
+    miscount: Miscount,
     receipts: Vec<Receipt>,
     checks: u64,
     degraded: u64,
     /// The first response that broke the ledger.
     trouble: Option<String>,
-}
-
-/// The units since the key's last reset.
-#[derive(Clone, Copy, Debug, Default)]
-struct Ledger {
-    opening: u64,
-    /// Admitted since the opening, and not given back.
-    admitted: u64,
-    lost_responses: u64,
-    /// Refunds that were pending or failed, or that a crash followed before the cluster was calm again.
-    lost_refunds: u64,
-    /// The other refunds since the cluster was last calm. A node that is cut off may not have heard of them.
-    unsaved_refunds: u64,
-    /// All refunds. Each can be applied twice, or lose its charge.
-    refunds: u64,
-    /// Opening units that no node may have kept.
-    may_be_lost: u64,
-}
-
-impl Ledger {
-    const fn most(&self) -> u64 {
-        self.opening
-            + self.admitted
-            + self.lost_responses
-            + self.lost_refunds
-            + self.unsaved_refunds
-    }
-
-    const fn least(&self) -> u64 {
-        self.opening.saturating_sub(self.refunds + self.may_be_lost)
-    }
 }
 
 impl Customer {
@@ -101,7 +75,8 @@ impl Customer {
             random,
             ledger: Ledger::default(),
             most_before_reset: 0,
-            has_old_disk: false,
+            weather: Weather::default(),
+            miscount: Miscount::default(),
             receipts: Vec::new(),
             checks: 0,
             degraded: 0,
@@ -115,19 +90,19 @@ impl Customer {
 
     /// Calls about twice a second until the storm is over.
     pub(super) async fn run(mut self, weather: Arc<Mutex<Weather>>) -> Self {
-        let mut before = *weather.lock();
-        while !before.is_over {
+        while !self.weather.is_over {
             sleep(Duration::from_millis(self.random.random_range(0..1_000))).await;
             let now = *weather.lock();
-            self.has_old_disk = now.has_old_disk;
+            let before = std::mem::replace(&mut self.weather, now);
             if now.crashes > before.crashes {
-                self.ledger.lost_refunds += std::mem::take(&mut self.ledger.unsaved_refunds);
+                self.ledger.handle_crash();
             } else if now.is_calm {
-                self.ledger.unsaved_refunds = 0;
+                self.ledger.handle_calm();
             }
+            self.ledger.advance(self.rig.network());
             // Permits are not saved.
             if now.total_crashes > before.total_crashes && self.is_permit() {
-                self.ledger.may_be_lost = self.ledger.opening;
+                self.ledger.lost_units = self.ledger.exact();
             }
             match self.habit {
                 Habit::Resets if now.is_calm && self.random.random_ratio(1, 60) => {
@@ -136,7 +111,7 @@ impl Customer {
                 Habit::Refunds if self.random.random_ratio(1, 4) => self.refund().await,
                 Habit::Nothing | Habit::Refunds | Habit::Resets => self.charge(1).await,
             }
-            before = now;
+            weather.lock().is_over |= self.trouble.is_some();
         }
         self
     }
@@ -144,10 +119,13 @@ impl Customer {
     /// Compares the final count with the ledger, and adds the results to `report`.
     pub(super) async fn audit(mut self, report: &mut Report) {
         match self.rig.read(Seat(1), &self.limit, &self.value).await {
-            Ok(verdict) if verdict.used < self.ledger.least() => self.fail("lost", verdict.used),
-            Ok(verdict) => self.compare(verdict.used, "at the end"),
+            Ok(verdict) => {
+                self.check_excess(verdict.used, "at the end");
+                self.check_loss(verdict.used);
+            }
             Err(_) => self.fail("unreachable", 0),
         }
+        report.miscount.include(self.miscount);
         report.checks += self.checks;
         report.degraded += self.degraded;
         report.trouble.extend(self.trouble);
@@ -171,6 +149,8 @@ impl Customer {
             self.charge(units).await;
         }
         self.ledger.opening = std::mem::take(&mut self.ledger.admitted);
+        // The cluster stays calm until these are replicated.
+        self.ledger.handle_calm();
         self.receipts.clear();
     }
 
@@ -182,27 +162,44 @@ impl Customer {
         let Some(decision) = self.check(&node, units).await else {
             return self.fail("invalid", 0);
         };
-        let is_late = self.rig.network().now() > asked + PROMPT;
+        let answered = self.rig.network().now();
         if !self.rig.is_live_node(seat, &node) {
             self.ledger.lost_responses += MAX_LOST_RESPONSES * units;
             return;
         }
         self.checks += 1;
         for limit in &decision.limits {
-            self.ledger.admitted += limit.charged.units();
-            self.ledger.lost_responses += match (is_late, limit.decider.reported()) {
-                (true, DecidedBy::Fallback) => MAX_LOST_RESPONSES * units,
-                (true, _) => units,
-                (false, _) => 0,
-            };
+            let charged = limit.charged.units();
+            let is_by_fallback = limit.decider.reported() == DecidedBy::Fallback;
+            self.ledger.admitted += charged;
+            match is_by_fallback || self.is_permit() {
+                true => self.ledger.volatile_units += charged,
+                false => self.ledger.add_saved_soon(answered, charged),
+            }
+            if answered > asked + Network::PROMPT {
+                let units = units
+                    * if is_by_fallback {
+                        MAX_LOST_RESPONSES
+                    } else {
+                        1
+                    };
+                self.ledger.add_late(LateCheck {
+                    asked,
+                    answered,
+                    units,
+                });
+            }
             self.degraded += u64::from(limit.degraded);
             // A node with an old disk lacks the reset until the others have restored theirs.
-            let lacks_reset = self.has_old_disk && limit.degraded;
+            let lacks_reset = self.weather.has_old_disk && limit.degraded;
             if lacks_reset && limit.verdict.used <= self.most_before_reset + self.ledger.admitted {
                 continue;
             }
             let by = format!("at {seat:?} by {:?}", limit.decider.reported());
-            self.compare(limit.verdict.used, &by);
+            self.check_excess(limit.verdict.used, &by);
+            if self.weather.is_calm {
+                self.check_loss(limit.verdict.used);
+            }
         }
         match decision.is_allowed() {
             true => self.receipts.push(ask::receipt(&node, &decision)),
@@ -228,10 +225,13 @@ impl Customer {
             true => Action::Release,
             false => Action::Refund,
         };
+        let asked = self.rig.network().now();
         let result = node.act(node.now(), receipt, action).await;
         let is_applied = result.is_ok_and(|limits| limits.iter().all(|it| it.now.is_some()));
         self.ledger.admitted -= 1;
         self.ledger.refunds += 1;
+        let is_late = self.rig.network().now() > asked + Network::PROMPT;
+        self.ledger.repeated_refunds += u64::from(is_late || !is_applied);
         match is_applied && self.rig.is_live_node(seat, &node) {
             true => self.ledger.unsaved_refunds += 1,
             false => self.ledger.lost_refunds += 1,
@@ -253,7 +253,7 @@ impl Customer {
         self.charge_opening().await;
     }
 
-    fn compare(&mut self, used: u64, source: &str) {
+    fn check_excess(&mut self, used: u64, source: &str) {
         // A bucket keeps the fraction of a unit that may have drained before a refund, and a reading rounds it up.
         let rounding = u64::from(is_bucket(&self.limit));
         if used > self.ledger.most() + rounding {
@@ -261,9 +261,31 @@ impl Customer {
         }
     }
 
+    /// For a count of a settled cluster.
+    fn check_loss(&mut self, used: u64) {
+        let (exact, opening) = (self.ledger.exact(), self.ledger.opening);
+        self.miscount.include(Miscount {
+            excess: used.saturating_sub(exact),
+            loss: exact.saturating_sub(used) * u64::from(!self.is_permit()),
+        });
+        let least = match self.weather.has_unsafe_skew {
+            true => self
+                .ledger
+                .least()
+                .min(opening.saturating_sub(self.ledger.refunds)),
+            false => self.ledger.least(),
+        };
+        // A bucket drains by the wall clock while its node is down.
+        let drained =
+            u64::from(is_bucket(&self.limit) && self.weather.has_unsafe_skew) * MAX_DRAINED;
+        if used + drained < least {
+            self.fail("too low", used);
+        }
+    }
+
     fn fail(&mut self, problem: &str, used: u64) {
         let (limit, value, at) = (&self.limit, &self.value, self.rig.network().now());
-        let ledger = self.ledger;
+        let ledger = &self.ledger;
         self.trouble.get_or_insert_with(|| {
             format!("{limit}/{value} at {at:?}: {problem}, with {used} for {ledger:?}")
         });

@@ -36,10 +36,8 @@ fn a_claim_whose_response_a_split_has_lost_reaches_the_warnings_of_the_bill() {
 /// `LEDGER_SEEDS=17..18` repeats one seed.
 #[test]
 #[ignore = "long tier"]
-fn two_hundred_stalls_and_splits_leave_no_counter_wrong_in_silence() {
-    let seeds = chosen_seeds("0..200");
-    // Nearly every split warns, which must not excuse more than the rare check that counts twice.
-    assert!(assert_wide_ledgers(seeds.clone()) * 10 >= (seeds.end - seeds.start) * 8);
+fn two_hundred_stalls_and_splits_keep_the_ledger() {
+    assert_wide_ledgers(chosen_seeds("0..200"));
 }
 
 /// The node reaches no other, so its fallback admits six jobs under a limit of two.
@@ -102,7 +100,7 @@ fn the_minority_accepts_refunds_of_counters_that_it_lacks() {
 fn a_split_beyond_the_longest_wait_raises_the_warning() {
     let audit = across_a_split(330_000);
     assert!(audit.has_warned && !audit.wrong_counters.is_empty());
-    assert_eq!(audit.wrong_bill, None);
+    assert_eq!((audit.wrong_bill, audit.beyond_doubt), (None, vec![]));
 }
 
 /// More refunds cross the split than the backlog has places.
@@ -179,7 +177,7 @@ fn assert_exact(audit: &Audit) {
 /// Returns the number of seeds in which every counter and the bill are exact.
 #[expect(clippy::print_stdout, reason = "the long tier shows its figures")]
 fn assert_wide_ledgers(seeds: Range<u64>) -> u64 {
-    let (mut exact, mut warned, mut silent) = (0, 0, Vec::new());
+    let (mut exact, mut warned, mut failed) = (0, 0, Vec::new());
     for seed in seeds.clone() {
         let scenario = async |simulation: &_, process: &_| run(seed, simulation, process).await;
         let finished = Simulation::run_with_process(seed, scenario).unwrap();
@@ -195,10 +193,16 @@ fn assert_wide_ledgers(seeds: Range<u64>) -> u64 {
         assert!(audit.refused > 0, "seed {seed}: no limit has filled");
         exact += u64::from(wrong.is_empty() && bill.is_none());
         warned += u64::from(has_warned);
-        silent.extend((!wrong.is_empty() && !has_warned).then_some(seed));
+        if !audit.beyond_doubt.is_empty() || (!wrong.is_empty() && !has_warned) {
+            println!("seed {seed} FAILED: {:?}", audit.beyond_doubt);
+            failed.push(seed);
+        }
     }
     println!("seeds {seeds:?}: {exact} exact; {warned} warned");
-    assert_eq!(silent, [0; 0], "these seeds are wrong in silence");
+    assert_eq!(
+        failed, [0; 0],
+        "these seeds are wrong beyond doubt, or in silence"
+    );
     exact
 }
 

@@ -19,6 +19,7 @@ use tollgate_limit::{
 use super::sum::Sum;
 use crate::{
     counter::{ClockReading, merge},
+    sabotage::{self, Sabotage},
     store::{
         cell::{CounterId, foreign::OwnedSeries, total},
         memory_budget::Priority,
@@ -64,7 +65,11 @@ pub(in crate::store) fn continue_if_allowed(
     room::reuse_removed(shard, total_len);
 
     // Send the total to the replicas at a version that replaces their copies of the base.
-    let total = sum.insert_as_total(shard, at.now, id, rule, Some(base.writer));
+    let writer = match sabotage::is(Sabotage::ContinuationChangesId) {
+        true => shard.new_writer(at.now, id),
+        false => Some(base.writer),
+    };
+    let total = sum.insert_as_total(shard, at.now, id, rule, writer);
     total::set_version(total, version_above_copies(base, at.now));
     shard.resend(at.now, id);
     shard.slots.record_continuation(id.key);

@@ -29,6 +29,7 @@ use super::{
 };
 use crate::{
     counter::{ClockReading, merge},
+    sabotage::{self, Sabotage},
     store::{
         ClusterState, ban,
         cell::{
@@ -153,7 +154,17 @@ fn fold(shard: &mut Shard, at: ClockReading, id: CounterId, span: Span) -> bool 
         .into_iter()
         .partition(|series| supersedes(writer, series.writer));
 
-    let sum = add_up(shard, at, id, &rule, writer, [&parts, &others]);
+    let oldest = parts
+        .get(..1)
+        .filter(|_| sabotage::is(Sabotage::FoldKeepsOnlyOldest));
+    let sum = add_up(
+        shard,
+        at,
+        id,
+        &rule,
+        writer,
+        [oldest.unwrap_or(&parts), &others],
+    );
     let incoming = Incoming {
         id,
         rule: Some(rule),

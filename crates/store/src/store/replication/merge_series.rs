@@ -27,6 +27,7 @@ use tollgate_limit::{
 use super::{conflict, fold, sum, tombstones, urgency::Urgency};
 use crate::{
     counter::{ClockReading, merge},
+    sabotage::{self, Sabotage},
     store::{
         ban,
         cell::{
@@ -115,12 +116,21 @@ fn is_outdated(shard: &Shard, at: ClockReading, incoming: &Incoming<'_>) -> bool
     let (table, writer) = (&shard.table, incoming.header.writer);
     let has_expired = |(rule, counts)| merge::expires_at(&rule, at, counts) <= at.now;
     let sum = table.superseding(incoming.id, writer);
+    let sum = sum.filter(|_| !counts_beside_sums(writer));
     sum.is_some_and(|sum| !EvictionClass::is_empty(table, sum, at))
         || (incoming.is_sum()
             && incoming
                 .rule
                 .zip(incoming.counts())
                 .is_some_and(has_expired))
+}
+
+/// False unless a mutant is on.
+fn counts_beside_sums(writer: u64) -> bool {
+    sabotage::is(match Span::of(writer).is_sum() {
+        true => Sabotage::OverlappingSumsCount,
+        false => Sabotage::PartCountsBesideSum,
+    })
 }
 
 /// Takes the three steps. Returns the id of this store's own series if `incoming` has superseded that.
@@ -152,7 +162,9 @@ pub(super) fn store(shard: &mut Shard, at: ClockReading, incoming: &Incoming<'_>
     if incoming.is_sum() {
         let copies = shard.table.foreign_series(id).into_iter();
         let mut parts: SmallVec<u64, 4> = copies.map(|copy| copy.writer).collect();
-        parts.retain(|part| supersedes(writer, *part));
+        parts.retain(|part| {
+            supersedes(writer, *part) && !(counts_beside_sums(*part) && Span::of(*part).is_sum())
+        });
         for part in parts {
             shard.table.remove_writer(id, part);
         }

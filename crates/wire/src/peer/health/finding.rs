@@ -113,7 +113,7 @@ warning_kinds! {
     /// A member rejected its certificate files, or one that it does not renew expires within 30
     /// days. Issue a new one.
     Certificates = "certificates", public: false;
-    /// A member's clock is a minute or more from most others. Synchronise the clocks.
+    /// Two members' clocks differ by more than 5 s. Synchronise the clocks.
     Clock = "clock", public: true;
     /// A limit with `fair_by` is first come, first served, because no check names a tenant or there
     /// are too many tenants. Check that attribute.

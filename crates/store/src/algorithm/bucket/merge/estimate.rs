@@ -30,6 +30,7 @@ use super::{
     progress::{DisjointWriters, VersionVector, WriterProgress},
 };
 use crate::algorithm::bucket::{layout, params::Parts};
+use crate::sabotage::{self, Sabotage};
 
 /// One writer's level, with the progress that the level includes.
 #[derive(Clone, Debug)]
@@ -93,6 +94,9 @@ fn restate_all(estimates: &mut [Estimate], local: Option<WriterProgress>) -> Dis
     let first_hand = estimates.iter().map(|it| it.own).chain(local);
     let listed = estimates.iter().flat_map(|it| it.others.iter().copied());
     let writers = DisjointWriters::new(first_hand, listed);
+    if sabotage::is(Sabotage::BucketCountsSumTwice) {
+        return writers;
+    }
     for estimate in estimates {
         let all = iter::once(estimate.own).chain(estimate.others.iter().copied());
         let restated = writers.restate(all);

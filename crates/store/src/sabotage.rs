@@ -3,7 +3,7 @@
 //! Each has a hook in the code that it breaks. In a release build without the `sabotage` feature, the hooks compile to
 //! nothing. Debug builds need no feature, so that the program and the tests share one build of this crate.
 
-/// A mutant in this crate.
+/// A mutant in this crate or in `tollgate-cluster`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Sabotage {
     /// The old owner deletes handed-off counters before the new owner acknowledges them.
@@ -28,23 +28,18 @@ pub enum Sabotage {
     JoiningNodeOwns,
     /// The old owner sends the final delta only after it has begun relaying checks.
     FinalAfterRedirect,
-}
-
-impl Sabotage {
-    /// Every mutant of this crate.
-    pub const ALL: [Self; 11] = [
-        Self::DeleteBeforeAck,
-        Self::NoReplication,
-        Self::MergeTwice,
-        Self::MergeUndoesRefund,
-        Self::StandbyNeverRelays,
-        Self::RepeatDecidedTwice,
-        Self::PausedNodeCounts,
-        Self::DenialsKeptAfterRefund,
-        Self::ProvisionalIsFinal,
-        Self::JoiningNodeOwns,
-        Self::FinalAfterRedirect,
-    ];
+    /// A late copy of a series, as from an old disk, counts beside the sum that includes it.
+    PartCountsBesideSum,
+    /// Two sums that share a part both count.
+    OverlappingSumsCount,
+    /// The next holder continues a series under another id.
+    ContinuationChangesId,
+    /// A bucket counts a series that arrives before its sum twice.
+    BucketCountsSumTwice,
+    /// A fold keeps only the oldest series, and so loses all that was admitted during faults.
+    FoldKeepsOnlyOldest,
+    /// A node hands off only the counts that it has written itself.
+    OnlyOwnCountsHandedOff,
 }
 
 /// A mutant in `tollgate-node`.
@@ -64,6 +59,22 @@ pub enum NodeMutant {
     FailuresReportedTwice,
     /// A key without a current reading is taken for unused, so that each membership change renews its credit.
     CreditWithoutReading,
+    /// A node restores none of its saved counters.
+    RestoreLosesCounts,
+    /// The refund of a charge that has expired takes newer units.
+    ExpiredRefundApplies,
+    /// The slots of a member that was reported lost stay degraded after it has returned.
+    LossNeverRetracted,
+    /// Packet loss shrinks the congestion window to two packets.
+    CongestionWindowCollapses,
+    /// A check fails over if its owner has rejected it during a handoff that was then reversed.
+    ReversedHandoffFailsOver,
+    /// A node that has become active waits the whole interval for its next view.
+    ViewLagsOwnChange,
+    /// An owner keeps only the stream of a follower that has arrived last, which may be the older one.
+    LatestStreamWins,
+    /// A refund is billed twice, and raises the warning of an abandoned one.
+    RefundBilledTwice,
 }
 
 impl NodeMutant {
@@ -95,7 +106,7 @@ mod switch {
         NODE_MUTANT.get()
     }
 
-    /// Switches one mutant of this crate, or none, on in this thread.
+    /// Switches one [`Sabotage`], or none, on in this thread.
     pub fn set(mutant: Option<Sabotage>) {
         CLUSTER_MUTANT.set(mutant);
     }
