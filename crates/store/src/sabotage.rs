@@ -36,6 +36,8 @@ pub enum Sabotage {
     ContinuationChangesId,
     /// A bucket counts a series that arrives before its sum twice.
     BucketCountsSumTwice,
+    /// A bucket's series leaves the refunds of writers that it does not list in its level, so they apply twice.
+    UnlistedRefundsApplyTwice,
     /// A fold keeps only the oldest series, and so loses all that was admitted during faults.
     FoldKeepsOnlyOldest,
     /// A node hands off only the counts that it has written itself.
@@ -73,6 +75,8 @@ pub enum NodeMutant {
     ViewLagsOwnChange,
     /// An owner keeps only the stream of a follower that has arrived last, which may be the older one.
     LatestStreamWins,
+    /// A node whose clock is behind discards its saved counters, because it was once cut off.
+    OldDepartureApplies,
     /// A refund is billed twice, and raises the warning of an abandoned one.
     RefundBilledTwice,
 }

@@ -46,7 +46,10 @@ use super::{
     layout,
     params::{Parts, Tier},
 };
-use crate::algorithm::{CounterMut, CounterRef};
+use crate::{
+    algorithm::{CounterMut, CounterRef},
+    sabotage::{self, Sabotage},
+};
 
 /// Builds a total from `series`. The charges of the `deleted` writers, such as those from before a reset of the key,
 /// are left out.
@@ -138,15 +141,18 @@ pub(crate) fn local_series(
     let included = estimate::foreign_progress(&estimates, writers.local, writers.deleted);
     let mut listed: SmallVec<_, 4> = included.iter().collect();
     if listed.len() > MAX_OTHER_WRITERS {
-        // A receiver adds the charges of the writers that are not listed, so they must leave the level.
+        // A receiver applies the charges and refunds of the writers that are not listed, so both must leave the level.
         listed.sort_by_key(|it| (Reverse(it.progress.charged), it.writer));
         listed.truncate(MAX_OTHER_WRITERS);
         let mut counted = VersionVector::default();
         counted.merge(listed.iter().copied().chain([own]));
         let estimates = Estimates::new(window, estimates.into_iter(), writers.deleted);
         let unlisted = estimates.missing_from(estimates.restate(&counted));
-        let level = layout::level_of(&local).saturating_sub(unlisted.remaining);
-        layout::set_level(&mut local, level);
+        let mut level = layout::level_of(&local);
+        if !sabotage::is(Sabotage::UnlistedRefundsApplyTwice) {
+            level = level.saturating_add(unlisted.refunded);
+        }
+        layout::set_level(&mut local, level.saturating_sub(unlisted.remaining));
     }
     local.extend(encode_other_writers(listed.into_iter()));
     local

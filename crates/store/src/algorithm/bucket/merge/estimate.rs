@@ -135,7 +135,7 @@ pub(super) struct Missing {
     pub(super) remaining: Parts,
     /// What is left of `remaining` if the level's own refunds, unknown to the other writers, have cancelled it.
     uncancelled: Parts,
-    refunded: Parts,
+    pub(super) refunded: Parts,
 }
 
 impl Missing {
