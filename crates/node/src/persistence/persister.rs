@@ -23,7 +23,7 @@
 use std::{collections::BTreeMap, io, sync::Arc};
 
 use parking_lot::Mutex;
-use tollgate_cluster::report::PersistenceReport;
+use tollgate_cluster::{report::PersistenceReport, sabotage::NodeMutant};
 use tollgate_limit::{LimitId, Nanos, NodeId, SlotSet};
 use tollgate_store::{LimitMemory, StoreStats};
 use tollgate_wire::{identity::Phase, peer::Absence, replica::saved::Progress};
@@ -206,6 +206,10 @@ impl Persister {
         restart: &mut RestartState,
         writer_state: &mut WriterState,
     ) {
+        let saved = writer_state.roster.as_ref();
+        if saved.is_some_and(|it| it.manifest.saved_at_ms < self.own_departure_ms()) {
+            restart.unsaved_change_at.get_or_insert(now);
+        }
         let is_in_place = |changed_at| are_counters_in_place(now, changed_at, view, &self.local);
         let is_due = may_replace_roster(restart, writer_state)
             && restart.unsaved_change_at.is_some_and(is_in_place);
@@ -248,9 +252,20 @@ impl Persister {
     }
 
     fn save_roster(&self, now: Nanos, view: &View, writer_state: &mut WriterState) {
-        let roster = Roster::new(now, view, &self.local);
+        let unix_ms = self.local.clock.unix_millis(now);
+        let roster = Roster::new(unix_ms.max(self.own_departure_ms()), view, &self.local);
         roster.save(now, &self.persistence.journal);
         writer_state.roster = Some(roster);
+    }
+
+    /// The cutoff of a departure that a peer has announced for this process while it was cut off, or 0.
+    ///
+    /// That time is from the peer's clock, which may be ahead. A roster must not bear an earlier one, or the next start
+    /// would take the saved counters for stale.
+    fn own_departure_ms(&self) -> u64 {
+        let departure = self.statuses().departure_of(self.local.boot);
+        let departure = departure.filter(|_| !NodeMutant::OldDepartureApplies.is_active());
+        departure.map_or(0, |it| it.saved_before_ms)
     }
 
     /// The messages in which members tell each other how far their recoveries have come.

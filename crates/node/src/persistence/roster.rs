@@ -15,7 +15,7 @@ use tollgate_wire::{
     replica::saved::{Manifest, Record, SavedMember},
 };
 
-use crate::{clock::Clock as _, owner::LocalNode, persistence_state::Journal, view::View};
+use crate::{owner::LocalNode, persistence_state::Journal, view::View};
 
 /// How long the membership must be unchanged before every new replica is assumed to have asked for its counters.
 const STABLE_AFTER: Nanos = Nanos::from_millis(1_000);
@@ -29,7 +29,7 @@ pub(super) struct Roster {
 
 impl Roster {
     /// The roster of the members in the current placement.
-    pub(super) fn new(now: Nanos, view: &View, local: &LocalNode) -> Self {
+    pub(super) fn new(saved_at_ms: u64, view: &View, local: &LocalNode) -> Self {
         let placement = &view.placement;
         let all_members = view.members.iter().chain([&view.identity]);
         let members = all_members
@@ -42,7 +42,7 @@ impl Roster {
         let manifest = Manifest {
             boot: local.boot,
             // A time of `MARKER` is reserved for the record of the zones.
-            saved_at_ms: local.clock.unix_millis(now).max(ZoneRecord::MARKER + 1),
+            saved_at_ms: saved_at_ms.max(ZoneRecord::MARKER + 1),
             members: members.collect(),
         };
         let zones = ZoneRecord::encode(&manifest, |node| placement.zone(placement.index_of(node)?));
