@@ -38,6 +38,7 @@ const COMPACTED_AFTER: Duration = Duration::from_secs(50);
 struct Weather {
     /// The cluster is settled, and stays so for [`SAVED_AFTER`] after this becomes false.
     is_calm: bool,
+    faults: u64,
     crashes: u64,
     /// Crashes that may have taken every copy of a key from memory.
     total_crashes: u64,
@@ -133,6 +134,7 @@ pub(super) async fn scenario(
     for _ in 0..FAULTS {
         let fault = Fault::draw(&mut storm.random);
         *report.faults.entry(fault.name()).or_default() += 1;
+        storm.weather.lock().faults += 1;
         storm.inject(fault).await?;
         storm.pause().await;
         if storm.weather.lock().is_over {

@@ -445,15 +445,13 @@ struct Doubt {
 }
 
 impl FinishedJob {
-    fn doubt(&self, network: &Network, loses_pending: bool) -> Doubt {
+    fn doubt(&self, network: &Network, loses_changes: bool) -> Doubt {
         let is_charge_in_doubt = network.is_in_doubt(self.checked.start, self.checked.end);
-        let change = self
-            .changed
-            .as_ref()
-            .filter(|(call, _)| match self.is_pending {
-                true => loses_pending || network.has_break_near(call.start, call.end),
-                false => network.is_in_doubt(call.start, call.end),
-            });
+        let change = self.changed.as_ref().filter(|(call, _)| {
+            loses_changes
+                || network.is_in_doubt(call.start, call.end)
+                || (self.is_pending && network.has_break_near(call.start, call.end))
+        });
         Doubt {
             charge: u64::from(is_charge_in_doubt) * 2 * self.reserved,
             change: change.map_or(0, |(_, units)| *units),

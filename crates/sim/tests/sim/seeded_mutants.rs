@@ -28,7 +28,7 @@ fn assert_killed<M: Mutant>(mutant: M, profile: Profile, seed: u64) {
 macro_rules! killed {
     ($($test:ident: $mutant:expr, $profile:ident, $seed:literal;)*) => {$(
         #[test]
-        #[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
+        #[ignore = "long tier"]
         fn $test() {
             assert_killed($mutant, Profile::$profile, $seed);
         }
@@ -41,6 +41,8 @@ killed! {
     continuation_under_another_id: Sabotage::ContinuationChangesId, Storm, 0;
     bucket_series_before_its_sum: Sabotage::BucketCountsSumTwice, Storm, 0;
     loss_of_all_that_faults_admitted: Sabotage::FoldKeepsOnlyOldest, Storm, 0;
+    unlisted_refunds: Sabotage::UnlistedRefundsApplyTwice, Storm, 0;
+    departure_by_a_fast_clock: NodeMutant::OldDepartureApplies, Storm, 3;
     lost_restore: NodeMutant::RestoreLosesCounts, Storm, 0;
     handoff_of_own_counts_only: Sabotage::OnlyOwnCountsHandedOff, Planned, 43;
     expired_refund: NodeMutant::ExpiredRefundApplies, LongPartition, 611;

@@ -99,10 +99,13 @@ impl Customer {
             } else if now.is_calm {
                 self.ledger.handle_calm();
             }
+            if now.faults > before.faults {
+                self.ledger.handle_fault();
+            }
             self.ledger.advance(self.rig.network());
             // Permits are not saved.
             if now.total_crashes > before.total_crashes && self.is_permit() {
-                self.ledger.lost_units = self.ledger.exact();
+                self.ledger.handle_loss_of_all();
             }
             match self.habit {
                 Habit::Resets if now.is_calm && self.random.random_ratio(1, 60) => {
@@ -172,9 +175,10 @@ impl Customer {
             let charged = limit.charged.units();
             let is_by_fallback = limit.decider.reported() == DecidedBy::Fallback;
             self.ledger.admitted += charged;
-            match is_by_fallback || self.is_permit() {
-                true => self.ledger.volatile_units += charged,
-                false => self.ledger.add_saved_soon(answered, charged),
+            match (is_by_fallback, self.is_permit()) {
+                (true, _) => self.ledger.fallback_units += charged,
+                (false, true) => self.ledger.new_permits += charged,
+                (false, false) => self.ledger.add_saved_soon(answered, charged),
             }
             if answered > asked + Network::PROMPT {
                 let units = units

@@ -22,10 +22,12 @@ pub(super) struct Ledger {
     pub(super) refunds: u64,
     /// Refunds that may have been applied twice.
     pub(super) repeated_refunds: u64,
-    /// Units that a crash found only in memory.
+    /// Units that a crash found only in memory, or another fault in a fallback.
     pub(super) lost_units: u64,
-    /// Units since the last calm that stay in memory alone: those of a fallback, and permits.
-    pub(super) volatile_units: u64,
+    /// What fallbacks have admitted in the latest fault. The next one can strike before the owner has those units.
+    pub(super) fallback_units: u64,
+    /// The permits since the last calm. They are not saved, and may have no replica.
+    pub(super) new_permits: u64,
     /// The time and the units of the latest other charges.
     recent: VecDeque<(Duration, u64)>,
     /// Late checks that a break in the near future could still put in doubt.
@@ -74,14 +76,24 @@ impl Ledger {
         }
     }
 
+    pub(super) fn handle_fault(&mut self) {
+        self.lost_units += mem::take(&mut self.fallback_units);
+    }
+
+    pub(super) fn handle_loss_of_all(&mut self) {
+        self.admitted += mem::take(&mut self.opening);
+        self.lost_units = self.admitted;
+    }
+
     pub(super) fn handle_crash(&mut self) {
         let recent: u64 = self.recent.drain(..).map(|(_, units)| units).sum();
-        self.lost_units += recent + mem::take(&mut self.volatile_units);
+        self.lost_units += recent + mem::take(&mut self.new_permits);
         self.lost_refunds += mem::take(&mut self.unsaved_refunds);
     }
 
     pub(super) const fn handle_calm(&mut self) {
         self.unsaved_refunds = 0;
-        self.volatile_units = 0;
+        self.fallback_units = 0;
+        self.new_permits = 0;
     }
 }
