@@ -25,7 +25,7 @@ ROOT = Path(__file__).resolve().parents[2]
 MAX_MINUTES = 25
 SCRIPTS = (".ci/run", ".ci/long", ".ci/common", ".ci/clients", "clients/python/check")
 """These run for real."""
-UTILITIES = "bash cat dirname grep mkdir mktemp nproc realpath rm sed"
+UTILITIES = "bash cat dirname env grep mkdir mktemp nproc realpath rm sed"
 """So do these."""
 INDIRECT_TESTS = {
     "examples/paid-api/test_app.py": "clients/python/tests/test_paid_api.py",
@@ -78,7 +78,7 @@ def profiles() -> list[str]:
 def prepare(scratch: Path) -> None:
     """Lays out a checkout in which every other script, and every program that is named by its path, is a recorder."""
     scripts = [name for name in files() if os.access(ROOT / name, os.X_OK)]
-    built = ["target/debug/tollgate", "target/optimised/tollgate-sim"]
+    built = ["target/debug/tollgate", "target/contract/tollgate", "target/optimised/tollgate-sim"]
     runtimes = [f"tools/{age}/bin/frameworks-python" for age in ("oldest", "newest")]
     contents = {name: f'#!{shutil.which("bash")}\nrecord {name} "$@"\n' for name in (*scripts, *built, *runtimes)}
     contents |= {name: read(name) for name in (*SCRIPTS, *files("*.rs", "*test*.py"))}
@@ -229,6 +229,11 @@ class Scripts(unittest.TestCase):
 
     def test_the_contract_runs_whole(self) -> None:
         self.assertEqual(arguments_of("tests/contract/run"), [[]])
+
+    def test_each_library_is_checked_for_each_change(self) -> None:
+        calls = record(".ci/run")
+        checked = {call.words[0] for call in calls} | {f"{call.folder}/check" for call in calls}
+        self.assertLessEqual(set(files("clients/*/check")), checked)
 
     def test_each_package_is_tested_once(self) -> None:
         runs = [part for words in arguments_of(".ci/packages") for part in words if part != "--list"]
