@@ -44,9 +44,9 @@ module.exports = async function* (events) {
 };
 """
 # The released tests read counters without a token, also on the nodes that they start from a node.toml.
-# The examples get the plain binary, so that they show what needs a token.
+# The guide's command, whose path is relative, runs as written. The suites `examples-*` get the plain binary.
 OPEN_NODES = """#!/bin/sh
-if [ "$1 $2" = "node --config" ]; then set -- "$@" --dev; fi
+case "$*" in "node --config /"*) set -- "$@" --dev ;; esac
 exec {} "$@"
 """
 
@@ -163,7 +163,13 @@ RUNNERS: dict[str, Callable[[Checkout, list[str]], list[Result]]] = {
     "node": run_node,
     "go": run_go,
 }
-ALL_TESTS = {"python": "tests", "node": "test/*.test.js", "go": ".+"}
+# Python's tests take longest, so two halves run at the same time.
+PACKAGE_SUITES = [
+    Suite("packages-python-1", RUNNERS["python"], ["tests", "--ignore-glob=*/test_[!a-l]*.py"], False),
+    Suite("packages-python-2", RUNNERS["python"], ["tests", "--ignore-glob=*/test_[a-l]*.py"], False),
+    Suite("packages-node", RUNNERS["node"], ["test/*.test.js"], False),
+    Suite("packages-go", RUNNERS["go"], [".+"], False),
+]
 
 
 def unpack(commit: str, folder: Path) -> None:
@@ -258,7 +264,7 @@ def compare(results: list[Result], differences: list[Difference]) -> list[str]:
 def main() -> int:
     lists = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
     differences = [Difference(**entry) for entry in lists["difference"]]
-    suites = [Suite(f"packages-{name}", RUNNERS[name], [tests], False) for name, tests in ALL_TESTS.items()]
+    suites = list(PACKAGE_SUITES)
     for name, examples in lists["examples"].items():
         tests = sorted({test for tests in examples.values() for test in tests})
         suites.append(Suite(f"examples-{name}", RUNNERS[name], tests, True))
