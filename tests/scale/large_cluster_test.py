@@ -1,4 +1,4 @@
-"""Clusters of a hundred nodes and more, and a central tier with 2,000 clients: `.ci/long fleet`.
+"""Clusters of a hundred nodes and more, and a central tier with 2,000 clients: `.ci/long scale`.
 
 TOLLGATE_BINARY names an optimised binary, and TOLLGATE_PREVIOUS the last release. FLEET_NODES replaces the sizes.
 The nodes have default timeouts, so a slow host causes marked responses, which may exceed a limit.

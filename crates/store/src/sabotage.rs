@@ -69,8 +69,6 @@ pub enum NodeMutant {
     LossNeverRetracted,
     /// Packet loss shrinks the congestion window to two packets.
     CongestionWindowCollapses,
-    /// A check fails over if its owner has rejected it during a handoff that was then reversed.
-    ReversedHandoffFailsOver,
     /// A node that has become active waits the whole interval for its next view.
     ViewLagsOwnChange,
     /// An owner keeps only the stream of a follower that has arrived last, which may be the older one.

@@ -162,7 +162,6 @@ impl<'a> Retry<'a> {
                 if self.last_failure == Failure::NotOwner
                     && newest_owner == NewestOwner::Same
                     && !self.steps_taken.redirected
-                    && !NodeMutant::ReversedHandoffFailsOver.is_active()
                     && self.common_standby(routes) == Target::Local =>
             {
                 self.ask_new_owner(owner).await

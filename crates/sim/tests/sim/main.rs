@@ -44,7 +44,6 @@ mod rejoin;
 mod responses;
 mod restarts;
 mod runs;
-mod seeded_mutants;
 mod sliding_window;
 mod small_nodes;
 mod standby_refunds;

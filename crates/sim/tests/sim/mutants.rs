@@ -1,12 +1,16 @@
 //! Mutation tests: each scenario gives the expected result on correct nodes, and another one with
 //! its mutant switched on. A panic never counts as catching a mutant.
 
+mod membership;
+mod seeded;
+
 use std::{fmt::Debug, sync::Arc, time::Duration};
 
 use tokio::time::{advance, sleep};
 use tollgate_cluster::sabotage::{self, NodeMutant, Sabotage};
 use tollgate_limit::{
-    Action, BanSpec, Counted, DecidedBy, Decision, Ending, Fallback, LimitSpec, NodeId, SlotId,
+    Action, BanSpec, Counted, DecidedBy, Decision, Ending, Fallback, LimitSpec, Nanos, NodeId,
+    SlotId,
 };
 use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{
@@ -55,7 +59,12 @@ impl Fixture {
             ..limit("login", 3, window(HOUR))
         };
         let settings = Settings {
-            limits: vec![users, logins, limit("blocked", 0, window(HOUR))],
+            limits: vec![
+                users,
+                logins,
+                limit("blocked", 0, window(HOUR)),
+                limit("short", LIMIT, window(Nanos::from_millis(3_000))),
+            ],
             timeouts: Timeouts::default(),
             spans: None,
         };
@@ -167,7 +176,7 @@ impl Fixture {
 }
 
 /// A mutant of either crate.
-pub(crate) trait Mutant: Copy + Debug {
+trait Mutant: Copy + Debug {
     const SET: fn(Option<Self>);
 }
 
@@ -451,6 +460,22 @@ fn a_failure_of_a_check_decided_by_fallback_counts_once_towards_a_ban() {
         sleep(4 * PROPAGATION).await;
         it.report_failure(&it.log_in().await).await;
         it.log_in().await.is_allowed()
+    });
+}
+
+#[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
+fn an_expired_refund_frees_nothing_at_the_next_owner() {
+    assert_caught(NodeMutant::ExpiredRefundApplies, 7, async |it| {
+        let (node, short) = (it.node(ENTRY), it.rig.value_at(OWNER, "short", 0).unwrap());
+        // The longer window keeps the receipt valid.
+        let expired = ask(&node, &[("user", &it.user), ("short", &short)], 5).await;
+        let expired = receipt(&node, &expired);
+        it.rig.leave(OWNER).await;
+        sleep(5 * PROPAGATION).await;
+        ask(&node, &[("short", &short)], 7).await;
+        act(&node, &expired, Action::Refund).await.unwrap();
+        it.rig.read(ENTRY, "short", &short).await.unwrap().used
     });
 }
 

@@ -111,19 +111,13 @@ fn fifty_faults_keep_every_ledger() {
     }
 }
 
-/// A partition delays the refund of a two-limit receipt beyond the shorter window.
-#[test]
-fn an_expired_refund_frees_nothing_at_the_next_owner() {
-    assert_passes(shipped::run(611));
-}
-
 /// Fault plans that exposed a bug: a log handed off by a node that had counted nothing itself (43), a refund
 /// that outlived its charge (57), reordered streams of one follower (97), charges of a standby that were
-/// refunded at the owner (99, 261), a congestion window that stayed small (437), and adjustments that a partition
-/// repeats (233, 472, 873).
+/// refunded at the owner (99, 261), a congestion window that stayed small (437), adjustments that a partition
+/// repeats (233, 472, 873), and a refund that it delays beyond one of two windows (611).
 #[test]
 fn fault_plans_that_exposed_a_bug_keep_every_guarantee() {
-    for seed in [43, 57, 97, 99, 233, 261, 437, 472, 873] {
+    for seed in [43, 57, 97, 99, 233, 261, 437, 472, 611, 873] {
         assert_passes(shipped::run(seed));
     }
     // A member that was reported lost and then left gracefully kept its slots degraded.

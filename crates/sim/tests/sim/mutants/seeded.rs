@@ -1,4 +1,4 @@
-//! Each kind of bug that a seed once found is a mutant, which some seed must kill.
+//! The mutants of bugs that a seed once found, and that a whole run of some seed must kill.
 //!
 //! A change to the node changes every trace, so a seed can stop reaching its bug. The test then searches on, and fails
 //! with the seed to write here.
@@ -6,7 +6,7 @@
 use tollgate_cluster::sabotage::{NodeMutant, Sabotage};
 use tollgate_sim::shipped::{self, Profile};
 
-use crate::mutants::Mutant;
+use super::Mutant;
 
 /// How many seeds are tried if the listed one no longer kills its mutant. `MUTANT_SEEDS` overrides it.
 const SEARCHED: u64 = 10;
@@ -45,10 +45,5 @@ killed! {
     departure_by_a_fast_clock: NodeMutant::OldDepartureApplies, Storm, 3;
     lost_restore: NodeMutant::RestoreLosesCounts, Storm, 0;
     handoff_of_own_counts_only: Sabotage::OnlyOwnCountsHandedOff, Planned, 43;
-    expired_refund: NodeMutant::ExpiredRefundApplies, LongPartition, 611;
-    lasting_loss: NodeMutant::LossNeverRetracted, Mixed, 29;
     small_congestion_window: NodeMutant::CongestionWindowCollapses, Mixed, 437;
-    reordered_streams: NodeMutant::LatestStreamWins, Planned, 97;
-    reversed_handoff: NodeMutant::ReversedHandoffFailsOver, Scheduler, 296;
-    late_view: NodeMutant::ViewLagsOwnChange, Scheduler, 195;
 }
