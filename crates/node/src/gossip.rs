@@ -230,7 +230,7 @@ impl Control {
         let mut failures = self.published.join_failure.subscribe();
         // `self` holds the sender, so the channel stays open.
         let failure = failures.wait_for(Option::is_some).await;
-        failure.ok().and_then(|it| it.clone()).unwrap_or_default()
+        failure.ok().flatten().unwrap_or_default()
     }
 
     /// The result of the latest discovery round.

@@ -9,7 +9,7 @@ use tollgate_node::watch;
 const GRACE: Duration = Duration::from_secs(60);
 
 /// Calls `set_warning` whenever the warning begins or ends. Returns when the views end.
-pub(crate) async fn watch<V>(
+pub(crate) async fn watch<V: Clone>(
     min_members: usize,
     mut views: watch::Receiver<V>,
     active: impl Fn(&V) -> usize,
@@ -63,7 +63,7 @@ mod tests {
                 (4, 1, false),
                 (2, 1, false),
             ] {
-                members.send(count).unwrap();
+                members.send_replace(count);
                 tokio::time::sleep(Duration::from_secs(seconds)).await;
                 assert_eq!(is_warned.get(), expected, "{count} for {seconds} s");
             }

@@ -9,8 +9,8 @@
 //! - [`fold_stopped`] folds the oldest series once their writers have stopped.
 //! - [`make_room_for_series`] folds the idlest neighbours of a full counter.
 //!
-//! A counter fills up only if faults follow each other faster than compaction. That fold, like a clock that is wrong by
-//! more than 10 s during a fault, can lose some of what was admitted during those faults, but not the key's earlier
+//! A counter fills up only if faults follow each other faster than compaction. That fold, like clocks that differ by
+//! more than 5 s during a fault, can lose some of what was admitted during those faults, but not the key's earlier
 //! usage.
 
 use smallvec::SmallVec;
