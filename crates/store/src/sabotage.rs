@@ -38,6 +38,8 @@ pub enum Sabotage {
     BucketCountsSumTwice,
     /// A bucket's series leaves the refunds of writers that it does not list in its level, so they apply twice.
     UnlistedRefundsApplyTwice,
+    /// A fold passes over the series of a member that is cut off.
+    FoldIgnoresPartition,
     /// A fold keeps only the oldest series, and so loses all that was admitted during faults.
     FoldKeepsOnlyOldest,
     /// A node hands off only the counts that it has written itself.

@@ -18,7 +18,7 @@
 //! | A node crashes or is cut off, and its id or address returns | Within a minute of that |
 //! | A node crashes and is replaced under another id and address | After an hour |
 //! | A node is in a minority, which affects all its keys | Within a minute of regaining the majority. If that takes over four minutes and no lost id or address returns, after a day |
-//! | A standby or a fallback counted the key | Within a minute of the last such charge. If that standby has crashed, a minute later in a settled cluster, and otherwise after an hour |
+//! | A standby or a fallback counted the key | In a settled cluster, within a minute of the last such charge, or two if that standby has crashed. Otherwise after an hour |
 //!
 //! Rarely, a planned handoff also leaves a second series in a few slots, until the cluster has settled.
 //!

@@ -25,7 +25,6 @@ use tollgate_limit::{
 use super::{
     export,
     merge_series::{self, Incoming},
-    tombstones,
 };
 use crate::{
     counter::{ClockReading, merge},
@@ -65,8 +64,14 @@ pub(in crate::store) fn fold_stopped(
         ClusterState::Settled | ClusterState::Alone => STANDBY_IDLE_IF_SETTLED,
         ClusterState::Unknown | ClusterState::Unsettled | ClusterState::CutOff => STANDBY_IDLE,
     };
+    let arrives_within = match shard.cluster_state {
+        _ if sabotage::is(Sabotage::FoldIgnoresPartition) => ARRIVES_WITHIN,
+        ClusterState::Settled | ClusterState::Alone | ClusterState::Unknown => ARRIVES_WITHIN,
+        // A member that is cut off may have begun a series before it noticed.
+        ClusterState::Unsettled | ClusterState::CutOff => STANDBY_IDLE,
+    };
     let arrived = match pressure {
-        MemoryPressure::Normal => Tick::at(at.to_unix(at.now).saturating_sub(ARRIVES_WITHIN)),
+        MemoryPressure::Normal => Tick::at(at.to_unix(at.now).saturating_sub(arrives_within)),
         MemoryPressure::NearlyFull => Tick::at(at.to_unix(at.now)),
     };
     let has_stopped = |series: &Candidate| {
@@ -178,9 +183,6 @@ fn fold(shard: &mut Shard, at: ClockReading, id: CounterId, span: Span) -> bool 
         words: Some(&sum.words),
     };
     merge_series::store(shard, at, &incoming);
-    for part in &parts {
-        tombstones::delete_part(shard, at, id, &rule, part);
-    }
     shard.compactions = shard.compactions.saturating_add(1);
     true
 }

@@ -19,13 +19,7 @@ use crate::{
     counter::{ClockReading, merge},
     store::{
         ban,
-        cell::{
-            self, CounterId, Role,
-            foreign::{self, OwnedSeries},
-            tombstone::Tombstone,
-            total,
-        },
-        memory_budget::Priority,
+        cell::{self, CounterId, Role, foreign, tombstone::Tombstone, total},
         shard::{Shard, insert, room},
     },
 };
@@ -81,26 +75,6 @@ fn tombstone_for(shard: &Shard, at: ClockReading, key: KeyHash, cell: &[u64]) ->
             Some(lasting(writer, version, foreign::read(cell)))
         }
         Role::Tombstone => None,
-    }
-}
-
-/// Leaves a tombstone for a part of a sum, until it has been sent and saved. Only a release before 0.11.0 needs it, if
-/// it opens this node's saved counters after a rollback: it would add the sum to its parts.
-pub(super) fn delete_part(
-    shard: &mut Shard,
-    at: ClockReading,
-    id: CounterId,
-    rule: &Rule,
-    part: &OwnedSeries,
-) {
-    let tombstone = Tombstone {
-        writer: part.writer,
-        version: part.version,
-        reset_at: None,
-        expiry: lasting_expiry(at, Some(rule), Some(part.borrowed())),
-    };
-    if room::fits(shard, Tombstone::CELL_LEN, Priority::Optional) {
-        store_tombstone(shard, at.now, id, &tombstone);
     }
 }
 

@@ -3,9 +3,13 @@
 //! No store is told the truth: each may believe at any time that it holds the key, and that the cluster has settled.
 
 use proptest::prelude::*;
+use tollgate_limit::series::span::Span;
 
 use super::*;
-use crate::store::ClusterState;
+use crate::{
+    sabotage::{self, Sabotage},
+    store::ClusterState,
+};
 
 const STORES: usize = 5;
 const OPENING_USAGE: u64 = 6_000;
@@ -217,4 +221,58 @@ fn no_order_of_merges_and_compactions_invents_a_unit_or_loses_the_opening_usage(
 #[ignore = "long tier"]
 fn nor_do_two_thousand_other_orders() {
     check_random_histories(2_000);
+}
+
+/// An owner that has a series from before a standby's and one from after it.
+fn owner_without_the_standbys_series(standby: &Store, request: &CounterRequest) -> Store {
+    let (owner, fallback, slots) = (store_at(1, 0), store_at(3, 0), slot_of(request));
+    owner.decide(NOW, request, Mode::Consume);
+    standby.close(&slots);
+    standby.decide(later(6), request, Mode::Consume);
+    fallback.decide(later(10), request, Mode::Consume);
+    merge_all(&owner, later(10), &drained(&fallback, later(10), &slots));
+    owner.set_cluster_state(later(10), ClusterState::Alone);
+    owner
+}
+
+#[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
+fn a_fold_waits_for_a_member_that_is_cut_off() {
+    for (mutant, expected) in [(None, 3), (Some(Sabotage::FoldIgnoresPartition), 2)] {
+        let (standby, request) = (
+            store_at(2, 0),
+            request(key(1), every_algorithm(20, 3_600_000)[0].into(), 1),
+        );
+        let owner = owner_without_the_standbys_series(&standby, &request);
+        sabotage::set(mutant);
+        owner.compact(later(30), SHARD_COUNT, ClusterState::Unsettled);
+        sabotage::set(None);
+        merge_all(
+            &owner,
+            later(30),
+            &exported(&standby, later(30), &slot_of(&request)),
+        );
+        assert_eq!(used_at(&owner, later(30), &request), expected);
+    }
+}
+
+/// A crash or a full counter can lose any one series of an update.
+#[test]
+fn a_replica_that_misses_a_sum_keeps_its_parts() {
+    let request = request(key(1), every_algorithm(20, 3_600_000)[0].into(), 1);
+    let (owner, replica) = (
+        owner_without_the_standbys_series(&store_at(2, 0), &request),
+        store_at(4, 0),
+    );
+    merge_all(
+        &replica,
+        later(10),
+        &exported(&owner, later(10), &slot_of(&request)),
+    );
+    owner.compact(later(30), SHARD_COUNT, ClusterState::Alone);
+    let (sums, others): (Vec<_>, Vec<_>) = exported(&owner, later(30), &slot_of(&request))
+        .into_iter()
+        .partition(|series| Span::of(series.writer.number()).is_sum());
+    merge_all(&replica, later(30), &others);
+    assert_eq!((sums.len(), used_at(&replica, later(30), &request)), (1, 2));
 }
