@@ -29,7 +29,7 @@ const SAFE_SKEW_MS: i64 = 5_000;
 const SKEWS_MS: [i64; 4] = [0, SAFE_SKEW_MS, 30_000, 3_600_000];
 /// Every change has reached its replicas and their disks after this long.
 const SAVED_AFTER: Duration = Duration::from_secs(5);
-/// A settled cluster has compacted its counters, and dropped the tombstones that it no longer needs, after this long.
+/// A settled cluster has compacted its counters after this long.
 const COMPACTED_AFTER: Duration = Duration::from_secs(50);
 
 /// What the customers know of the faults, so that their ledgers excuse no more than those can have lost.

@@ -82,10 +82,18 @@ fn a_handoff_survives_streams_that_arrive_out_of_order() {
             sleep(2_000 * TICK).await;
             it.rig.network().set_conditions(LinkConditions::default());
             it.settle().await;
-            let before = it.used(ENTRY).await;
+            let used = async || {
+                it.rig
+                    .read(ENTRY, "user", &it.user)
+                    .await
+                    .ok()
+                    .map(|it| it.used)
+            };
+            let before = used().await;
             it.check(ENTRY, 10).await;
             it.rig.leave(OWNER).await;
-            miscounts += u64::from(it.used(ENTRY).await != before + 10);
+            miscounts +=
+                u64::from(before.is_none() || used().await != before.map(|used| used + 10));
             it.rig.start(OWNER).unwrap();
             it.settle().await;
         }
