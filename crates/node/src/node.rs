@@ -236,6 +236,12 @@ impl Node {
         Arc::clone(&self.actions).refund(now, request)
     }
 
+    /// What distance and throttling add to the deadline of a check that starts at `now`.
+    #[must_use]
+    pub fn deadline_extension(&self, now: Nanos) -> Nanos {
+        self.local.activity.deadline_extension(now)
+    }
+
     /// Clears a key's counter, ban and pause at its owner. Retries stop at the check deadline, because a late reset
     /// would also clear later charges.
     ///

@@ -35,7 +35,7 @@ pub fn check(history: &History) -> Vec<Violation> {
 #[must_use]
 pub fn check_with(history: &History, evidence: &Evidence) -> Vec<Violation> {
     let mut violations = Vec::new();
-    deadline(history, &mut violations);
+    deadline(history, evidence, &mut violations);
     for (name, rule) in &history.rules {
         let key = KeyHistory::of(history, name, *rule, evidence);
         bound::check(&key, &mut violations);
@@ -60,12 +60,24 @@ pub(crate) fn worst_with(history: &History, evidence: &Evidence) -> Option<Over>
     worst.max_by_key(Over::units)
 }
 
-/// P3: every check is answered within its deadline, unless its entry node crashed or was paused.
-fn deadline(history: &History, violations: &mut Vec<Violation>) {
+/// P3: every check is answered within its deadline, unless its entry node crashed or was paused. Only a fault can
+/// extend the deadline.
+fn deadline(history: &History, evidence: &Evidence, violations: &mut Vec<Violation>) {
     let terms = &history.terms;
     for answer in &history.answers {
         let due = answer.asked.saturating_add(terms.deadline);
-        let due = due.saturating_add(terms.slack);
+        let has_met_fault = history.faults.iter().any(|it| it.since() <= answer.asked)
+            || history
+                .slowdowns
+                .iter()
+                .any(|it| *it.start() <= answer.asked);
+        let extension = evidence
+            .extensions
+            .get(&(answer.entry.clone(), answer.asked));
+        let extension = extension.filter(|_| has_met_fault).copied();
+        let due = due
+            .saturating_add(terms.slack)
+            .saturating_add(extension.unwrap_or_default());
         let in_time = answer.answered.is_some_and(|at| at <= due);
         let excused = || {
             history.faults.iter().any(|fault| match fault {

@@ -226,6 +226,10 @@ async fn send_one(shared: &Shared, random: &mut StdRng) {
         .map(|(name, value)| (&**name, &**value))
         .collect();
     let asked = rig.network().now();
+    let extension = node.deadline_extension(node.now());
+    if extension.as_nanos() > 0 {
+        rig.extensions().lock().insert((entry, asked), extension);
+    }
     let decision = send_check(&node, &values, cost, spec.mode).await;
     let mut answered = Answered {
         entry,

@@ -92,6 +92,7 @@ struct Shared {
     clock_offsets_ms: Mutex<BTreeMap<Seat, i64>>,
     late_rollbacks: Arc<Mutex<Vec<(Duration, CounterRequest)>>>,
     pending_adjustments: Mutex<Vec<(Seat, Duration)>>,
+    extensions: Mutex<BTreeMap<(Seat, Duration), Nanos>>,
 }
 
 /// The state of one seat.
@@ -201,6 +202,7 @@ impl Rig {
                 clock_offsets_ms: Mutex::default(),
                 late_rollbacks: Arc::default(),
                 pending_adjustments: Mutex::default(),
+                extensions: Mutex::default(),
             }),
         })
     }
@@ -266,6 +268,11 @@ impl Rig {
     /// The entry node and the time of each adjustment whose response said that it was pending.
     pub(crate) fn pending_adjustments(&self) -> &Mutex<Vec<(Seat, Duration)>> {
         &self.shared.pending_adjustments
+    }
+
+    /// What the entry node added to the deadline of each check, by the time at which that was sent.
+    pub(crate) fn extensions(&self) -> &Mutex<BTreeMap<(Seat, Duration), Nanos>> {
+        &self.shared.extensions
     }
 
     /// Disconnects a seat's node silently, as if its machine had died, and returns it.

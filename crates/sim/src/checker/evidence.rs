@@ -11,6 +11,8 @@ pub struct Evidence {
     pub tolerances: BTreeMap<String, u64>,
     pub pending: Vec<PendingAdjustment>,
     pub removals: Vec<Removal>,
+    /// What an entry node added to the deadline of the checks of one instant, after it had measured a long round trip.
+    pub extensions: BTreeMap<(NodeId, Nanos), Nanos>,
 }
 
 /// An adjustment that its entry node responded to before an owner had acknowledged it.

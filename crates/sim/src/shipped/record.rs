@@ -127,7 +127,12 @@ pub(super) fn evidence(
             asked: (*asked).into(),
         })
     });
+    let extensions = rig.extensions().lock();
+    let extensions = extensions.iter().filter_map(|((seat, asked), extension)| {
+        Some(((NodeId::new(&seat.name())?, (*asked).into()), *extension))
+    });
     Evidence {
+        extensions: extensions.collect(),
         tolerances: tolerances.collect(),
         pending: pending.collect(),
         removals,

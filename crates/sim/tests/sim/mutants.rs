@@ -479,6 +479,25 @@ fn an_expired_refund_frees_nothing_at_the_next_owner() {
     });
 }
 
+#[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
+fn a_burst_after_packet_loss_reaches_its_owner_in_time() {
+    assert_caught(NodeMutant::CongestionWindowCollapses, 0, async |it| {
+        let network = it.rig.network();
+        network.set_conditions(LinkConditions::default().with_loss_per_mille(200));
+        for _ in 0..300 {
+            it.check(ENTRY, 1).await;
+            sleep(5 * TICK).await;
+        }
+        network.set_conditions(LinkConditions::default());
+        it.settle().await;
+        it.delay(ENTRY, OWNER, 8 * TICK);
+        let burst = futures_util::future::join_all((0..200).map(|_| it.check(ENTRY, 1))).await;
+        let deciders = burst.iter().map(|it| it.limits[0].decider.reported());
+        deciders.filter(|by| *by != DecidedBy::Owner).count()
+    });
+}
+
 /// Seeded runs record enough for the checker to fail; `runs` has the same run without the mutant.
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "needs mutants")]

@@ -45,5 +45,4 @@ killed! {
     departure_by_a_fast_clock: NodeMutant::OldDepartureApplies, Storm, 3;
     lost_restore: NodeMutant::RestoreLosesCounts, Storm, 0;
     handoff_of_own_counts_only: Sabotage::OnlyOwnCountsHandedOff, Planned, 43;
-    small_congestion_window: NodeMutant::CongestionWindowCollapses, Mixed, 437;
 }
