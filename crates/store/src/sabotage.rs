@@ -40,6 +40,8 @@ pub enum Sabotage {
     UnlistedRefundsApplyTwice,
     /// A fold passes over the series of a member that is cut off.
     FoldIgnoresPartition,
+    /// A full counter may fold its largest series, if a slow clock makes another one seem older.
+    FoldSparesOnlyOldest,
     /// A fold keeps only the oldest series, and so loses all that was admitted during faults.
     FoldKeepsOnlyOldest,
     /// A node hands off only the counts that it has written itself.

@@ -158,7 +158,7 @@ impl Span {
 
     /// A sum outranks its parts. Of two other sums, the one with the oldest series wins, because that has the usage
     /// from before the fault.
-    const fn rank(self) -> impl Ord {
+    pub const fn rank(self) -> impl Ord {
         (
             Reverse(self.first),
             self.last,

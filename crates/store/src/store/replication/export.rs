@@ -17,6 +17,8 @@
 //! Stores share no clock, so each series has its own. If its last charge was at 50 s and its clock now reads 53 s, both
 //! numbers are sent. The receiver concludes that the charge is 3 s old.
 
+use std::cmp::Reverse;
+
 use smallvec::SmallVec;
 use tollgate_limit::{
     KeyHash, Nanos,
@@ -217,7 +219,10 @@ impl<'a> StoredCounter<'a> {
             return;
         }
         let local_writer = total.map(|total| self.shard.writer_ids.of_total(self.key, total));
-        for cell in self.cells(Role::Foreign).chain(self.cells(Role::Tombstone)) {
+        // The largest series goes first. A receiver that fills up without it could fold its neighbours over it.
+        let mut foreign: SmallVec<_, INLINE_CELLS> = self.cells(Role::Foreign).collect();
+        foreign.sort_by_cached_key(|cell| Reverse(charged_units(cell)));
+        for cell in foreign.into_iter().chain(self.cells(Role::Tombstone)) {
             if must_export(cell, scope, local_writer) {
                 out.extend(self.read_only_cell_to_series(now, cell));
             }
@@ -294,6 +299,13 @@ impl<'a> StoredCounter<'a> {
             body,
         })
     }
+}
+
+fn charged_units(cell: &[u64]) -> Option<u64> {
+    Some(merge::charged_units(
+        &cell::rule_of(cell)?,
+        foreign::read(cell)?,
+    ))
 }
 
 /// Whether to export a foreign series or a tombstone. `local_writer` is the id of the local series, if there is one.

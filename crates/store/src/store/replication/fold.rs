@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 use tollgate_limit::{
     Nanos, Rule,
     series::{
-        BucketWriters, FINAL_VERSION,
+        BASELINE_WRITER, BucketWriters, FINAL_VERSION,
         span::{Span, Tick, supersedes},
     },
 };
@@ -115,21 +115,35 @@ pub(super) fn make_room_for_series(
     if count < most {
         return true;
     }
-    // The oldest series has the usage from before the fault, and its writer may be running across a partition. A span
-    // that reaches into the future would swallow series that have yet to begin.
+    // The largest series has the usage from before the fault, which an overlapping sum of another store would replace.
+    // A span that reaches into the future would swallow series that have yet to begin. The writer of the oldest series
+    // may be running across a partition.
     let now = Tick::at(at.to_unix(at.now));
     let oldest = counter.series.first().map(|series| series.writer);
+    let largest = largest_series(shard, at, id);
     let risk = |span: &Span| {
         let is_in_use = |it: &Candidate| it.is_own || Some(it.writer) == oldest;
         let last_charge = counter.within(*span).map(|it| it.updated_at).max();
         let has_series_in_use = counter.within(*span).any(is_in_use);
-        (span.last > now, has_series_in_use, last_charge)
+        let has_largest = counter.within(*span).any(|it| Some(it.writer) == largest);
+        (has_largest, span.last > now, has_series_in_use, last_charge)
     };
     let pairs = counter.series.iter().zip(counter.series.iter().skip(1));
     let spans = pairs.map(|(older, newer)| counter.widen(older.span.join(newer.span)));
     let spans = spans.filter(|span| !span.overlaps(Span::of(writer)));
     let safest = spans.min_by_key(risk);
     safest.is_some_and(|span| fold(shard, at, id, span)) || count < MAX_SERIES
+}
+
+/// The writer with the most units. If clocks differ, that need not be the oldest.
+fn largest_series(shard: &Shard, at: ClockReading, id: CounterId) -> Option<u64> {
+    let rule = shard.table.newest_rule(at.now, id)?;
+    let all = shard.table.series_except(id, BASELINE_WRITER).into_iter();
+    let all = all.chain(export::local_series(shard, at.now, id));
+    let largest = all.max_by_key(|series| merge::charged_units(&rule, series.borrowed()));
+    largest
+        .filter(|_| !sabotage::is(Sabotage::FoldSparesOnlyOldest))
+        .map(|series| series.writer)
 }
 
 /// Each ban includes the earlier bans that its writer knew, so the one that decays first adds least.

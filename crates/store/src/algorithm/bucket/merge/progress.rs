@@ -5,7 +5,7 @@
 //! If a level includes writer B up to 7 charged units, and B now reports 10, then 3 units are new. Once those are
 //! merged, a second report of 10 adds nothing.
 
-use std::cmp::Ordering;
+use std::cmp::{Ordering, Reverse};
 
 use smallvec::SmallVec;
 use tollgate_limit::series::span::{Span, supersedes};
@@ -49,9 +49,18 @@ impl DisjointWriters {
         let mut absent_sums = VersionVector::default();
         absent_sums.merge(listed.filter(is_absent_sum));
         writers.extend(absent_sums.iter());
-        let all = writers.clone();
-        writers.retain(|part| !all.iter().any(|it| supersedes(it.writer, part.writer)));
-        Self(writers)
+        // A sum that is superseded supersedes nothing, or the series that overlap within its span would all count.
+        writers.sort_by_key(|it| Reverse(Span::of(it.writer).rank()));
+        let mut disjoint = SmallVec::<WriterProgress, 4>::new();
+        for writer in writers {
+            if !disjoint
+                .iter()
+                .any(|it| supersedes(it.writer, writer.writer))
+            {
+                disjoint.push(writer);
+            }
+        }
+        Self(disjoint)
     }
 
     /// Turns the progress of a sum's parts into progress of the sum.
@@ -169,4 +178,47 @@ impl VersionVector {
 /// How much a wrapping count has grown; zero if `new` is in fact the older value.
 fn wrapping_increase(old: u64, new: u64) -> u64 {
     new.wrapping_sub(old).cast_signed().max(0).unsigned_abs()
+}
+
+#[cfg(test)]
+mod tests {
+    use tollgate_limit::{
+        Nanos,
+        series::span::{Author, PlainId, Tick},
+    };
+
+    use super::*;
+
+    /// A sum of the series that began in these seconds.
+    fn sum(first: u64, last: u64, charged: u64) -> WriterProgress {
+        let [first, last] = [first, last].map(|seconds| {
+            let tick = Tick::at(Nanos::from_millis((1_800_000_000 + seconds) * 1_000));
+            let id = PlainId {
+                author: Author::Holder,
+                tick,
+                is_of_minority: false,
+                salt: 0,
+            };
+            Span::of(id.writer())
+        });
+        WriterProgress::new(
+            first.join(last).sum_writer(),
+            Progress {
+                charged,
+                ..Progress::default()
+            },
+        )
+    }
+
+    #[test]
+    fn the_parts_of_a_superseded_sum_count_once() {
+        let (winner, loser) = (sum(0, 10, 6_000), sum(10, 40, 187));
+        let listed = [loser, sum(20, 40, 113), sum(20, 30, 46), sum(30, 40, 67)];
+        let writers = DisjointWriters::new([winner].into_iter(), listed.into_iter());
+        let restated = writers.restate([winner].into_iter().chain(listed));
+        assert_eq!(
+            Vec::from_iter(restated.iter().map(|it| it.progress.charged)),
+            [6_000, 113]
+        );
+    }
 }

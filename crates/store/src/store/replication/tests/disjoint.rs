@@ -276,3 +276,38 @@ fn a_replica_that_misses_a_sum_keeps_its_parts() {
     merge_all(&replica, later(30), &others);
     assert_eq!((sums.len(), used_at(&replica, later(30), &request)), (1, 2));
 }
+
+/// The oldest ids are from slow clocks. Another owner's sum of some of those must not replace the opening usage.
+#[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
+fn a_full_counter_spares_its_largest_series() {
+    let used_after_folds = |mutant| {
+        let algorithm = every_algorithm(10_000, 3_600_000)[0];
+        let (one, opening) = (
+            request(key(1), algorithm.into(), 1),
+            request(key(1), algorithm.into(), OPENING_USAGE),
+        );
+        let series = |writer, clock_ahead, request| {
+            let store = store_at(writer, clock_ahead);
+            store.decide(NOW, request, Mode::Consume);
+            drained(&store, NOW, &slot_of(&one))
+        };
+        let owner = store_at(1, 100);
+        sabotage::set(mutant);
+        merge_all(&owner, NOW, &series(2, 50, &opening));
+        merge_all(&owner, NOW, &series(3, 10, &one));
+        for future in 0..23 {
+            merge_all(&owner, NOW, &series(4 + future, 200 + 10 * future, &one));
+        }
+        sabotage::set(None);
+        let other = store_at(40, 100);
+        for (writer, clock_ahead) in [(41, 0), (3, 10)] {
+            merge_all(&other, NOW, &series(writer, clock_ahead, &one));
+        }
+        other.compact(NOW, SHARD_COUNT, ClusterState::Alone);
+        merge_all(&owner, NOW, &exported(&other, NOW, &slot_of(&one)));
+        used_at(&owner, NOW, &one)
+    };
+    assert_eq!(used_after_folds(None), OPENING_USAGE + 25);
+    assert_eq!(used_after_folds(Some(Sabotage::FoldSparesOnlyOldest)), 25);
+}
