@@ -145,7 +145,7 @@ impl Transport {
             node: credentials.node().clone(),
             dial_name: dial_name(rng_seed),
         });
-        let accepted = transport.spawn_acceptor(client_policy, clock);
+        let accepted = transport.spawn_acceptor(client_policy, credentials, clock);
         Ok((transport, accepted))
     }
 
@@ -257,7 +257,12 @@ impl Transport {
         authentication::identify_dialled(connection, &self.node, expected).await
     }
 
-    fn spawn_acceptor(&self, client_policy: Clients, clock: &TokioClock) -> Accepted {
+    fn spawn_acceptor(
+        &self,
+        client_policy: Clients,
+        credentials: &Credentials,
+        clock: &TokioClock,
+    ) -> Accepted {
         let (peers_tx, peers) = mpsc::channel(ACCEPT_QUEUE);
         let (gossip_tx, gossip) = mpsc::channel(ACCEPT_QUEUE);
         let (clients_tx, clients) = mpsc::channel(ACCEPT_QUEUE);
@@ -266,6 +271,7 @@ impl Transport {
             cluster: self.cluster.clone(),
             node: self.node.clone(),
             dial_name: self.dial_name.clone(),
+            connection_id_key: quic_settings::connection_id_key(credentials),
             client_policy,
             max_connection_age: self.max_connection_age,
             accepted: AtomicU64::new(0),

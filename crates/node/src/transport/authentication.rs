@@ -19,6 +19,7 @@ use quinn::{
     Connection, ConnectionError, Endpoint, Incoming, TransportErrorCode,
     crypto::rustls::HandshakeData,
 };
+use quinn_proto::{ConnectionIdGenerator as _, HashedConnectionIdGenerator};
 use rustls::pki_types::CertificateDer;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
@@ -64,6 +65,8 @@ pub(super) struct Acceptor {
     pub(super) node: NodeId,
     /// The server name in this process's own dials.
     pub(super) dial_name: String,
+    /// Recognises the connection ids that this node has issued.
+    pub(super) connection_id_key: u64,
     pub(super) client_policy: Clients,
     pub(super) max_connection_age: Duration,
     /// Counts connections, to spread their maximum ages.
@@ -88,7 +91,13 @@ enum Admitted {
 pub(super) async fn run(endpoint: Endpoint, acceptor: Arc<Acceptor>) {
     let all = Arc::new(Semaphore::new(MAX_HANDSHAKES));
     let unvalidated = Arc::new(Semaphore::new(MAX_UNVALIDATED));
+    let issued = HashedConnectionIdGenerator::from_key(acceptor.connection_id_key);
     while let Some(incoming) = endpoint.accept().await {
+        // This is a late packet of a handshake that has ended. quinn cannot decrypt it, but passes it on by chance.
+        if issued.validate(&incoming.orig_dst_cid()).is_ok() {
+            incoming.ignore();
+            continue;
+        }
         let Ok(permit) = all.clone().try_acquire_owned() else {
             incoming.refuse();
             continue;

@@ -166,7 +166,7 @@ impl HmacKey for ResetKey {
     }
 }
 
-fn connection_id_key(credentials: &Credentials) -> u64 {
+pub(super) fn connection_id_key(credentials: &Credentials) -> u64 {
     let secret = credentials.secret(b"tollgate connection ids");
     secret
         .first_chunk()
