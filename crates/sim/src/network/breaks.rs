@@ -27,7 +27,8 @@ impl Breaks {
             true => self.losing_links.remove(&link),
             false => self.losing_links.insert(link),
         };
-        if has_changed {
+        // A suspended node goes on running, and will decide the requests that wait for it.
+        if has_changed || record.fate == Fate::Suspended {
             self.times.insert(record.sent_at);
         }
     }

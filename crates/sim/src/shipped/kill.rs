@@ -98,6 +98,7 @@ async fn scenario(
     };
     let rig = Rig::new(simulation, settings)?;
     tokio::select! {
+        biased;
         killed = crash_and_wait(simulation, &rig, (nodes, percent)) => killed,
         never = report_progress(&rig, on_progress) => match never {},
     }
