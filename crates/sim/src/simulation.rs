@@ -140,6 +140,8 @@ impl Simulation {
 
 fn paused_runtime() -> Result<Runtime, RunError> {
     let mut builder = Builder::new_current_thread();
+    // quinn wakes a listener for a random share of undecryptable packets. Counting those polls would reorder others.
+    builder.event_interval(u32::MAX);
     let runtime = builder.enable_time().start_paused(true).build();
     runtime.map_err(RunError::Runtime)
 }
