@@ -15,6 +15,7 @@ pub(crate) mod frames;
 pub(crate) mod max_connection_age;
 mod quic_settings;
 mod refusal_log;
+mod retry_token;
 mod socket;
 pub(crate) mod tls_config;
 

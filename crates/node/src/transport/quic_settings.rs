@@ -21,6 +21,7 @@ use quinn_proto::{HashedConnectionIdGenerator, RttEstimator};
 use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_tls::hmac;
 
+use super::retry_token::TokenKey;
 use crate::{
     clock::{ClockTime, TokioClock},
     credentials::Credentials,
@@ -75,8 +76,12 @@ pub(super) fn endpoint(credentials: &Credentials, seed: u64) -> EndpointConfig {
 }
 
 /// The accepting side of all protocols.
-pub(super) fn server(tls: QuicServerConfig, clock: &TokioClock) -> ServerConfig {
-    let mut config = ServerConfig::with_crypto(Arc::new(tls));
+pub(super) fn server(
+    tls: QuicServerConfig,
+    credentials: &Credentials,
+    clock: &TokioClock,
+) -> ServerConfig {
+    let mut config = ServerConfig::new(Arc::new(tls), Arc::new(TokenKey::new(credentials)));
     let mut settings = transport();
     // A delayed acknowledgement wakes both sides again, when their caches are cold.
     let mut acknowledgements = AckFrequencyConfig::default();

@@ -125,6 +125,7 @@ impl TlsConfigs {
             clock: clock.clone(),
             first_server_config: quic_settings::server(
                 server(credentials, clients, false, clock)?,
+                credentials,
                 clock,
             ),
         })

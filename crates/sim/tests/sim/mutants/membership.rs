@@ -113,6 +113,11 @@ fn nodes_that_become_active_together_fail_no_check_over() {
         };
         start(4..17).await;
         sleep(Duration::from_secs(10)).await;
-        failovers(it, &[ENTRY, OWNER], 12, start(17..29)).await
+        let change = async {
+            for first in [17, 25, 33] {
+                start(first..first + 8).await;
+            }
+        };
+        failovers(it, &[ENTRY, OWNER], 24, change).await
     });
 }
