@@ -1,46 +1,14 @@
 //! The mutants of bugs that a seed once found in a change of membership. Few seeds reach them, so these scenarios
 //! repeat the change with many timings.
 
-use std::{cell::Cell, time::Duration};
+use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tollgate_cluster::sabotage::NodeMutant;
-use tollgate_limit::DecidedBy;
 use tollgate_sim::{LinkConditions, rig::Seat};
 
 use super::{ENTRY, Fixture, OWNER, STANDBY, TICK, assert_caught};
 use crate::{asking::ask, deploys::separate};
-
-/// Counts the checks that no owner decides exactly, while `change` runs.
-async fn failovers(
-    it: &Fixture,
-    entries: &[Seat],
-    keys: u32,
-    change: impl Future<Output = ()>,
-) -> u64 {
-    let count = Cell::new(0);
-    let load = async |seat: Seat, key: u32| {
-        let (node, user) = (
-            it.node(seat),
-            format!("{}{}", it.user, "+".repeat(key as usize)),
-        );
-        loop {
-            let decision = ask(&node, &[("user", &user)], 1).await;
-            let is_exact = !decision.is_degraded()
-                && decision.limits[0].decider.reported() == DecidedBy::Owner;
-            count.update(|count| count + u64::from(!is_exact));
-            sleep(TICK).await;
-        }
-    };
-    let loads = entries
-        .iter()
-        .flat_map(|seat| (0..keys).map(|key| load(*seat, key)));
-    tokio::select! {
-        biased;
-        () = change => count.get(),
-        _ = futures_util::future::join_all(loads) => unreachable!(),
-    }
-}
 
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
@@ -101,23 +69,19 @@ fn a_handoff_survives_streams_that_arrive_out_of_order() {
     });
 }
 
+/// Checks wait for that view, and a large cluster spaces its other views further apart than their deadline.
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
-fn nodes_that_become_active_together_fail_no_check_over() {
-    assert_caught(NodeMutant::ViewLagsOwnChange, 0, async |it| {
-        let start = async |seats: std::ops::Range<u8>| {
-            for seat in seats {
-                it.rig.start(Seat(seat)).unwrap();
-            }
-            it.rig.settle(Duration::from_secs(30)).await.unwrap();
-        };
-        start(4..17).await;
-        sleep(Duration::from_secs(10)).await;
-        let change = async {
-            for first in [17, 25, 33] {
-                start(first..first + 8).await;
-            }
-        };
-        failovers(it, &[ENTRY, OWNER], 24, change).await
+fn a_node_that_has_become_active_sees_the_next_change_soon() {
+    assert_caught(NodeMutant::ViewLagsOwnChange, true, async |it| {
+        for seat in 4..25 {
+            it.rig.start(Seat(seat)).unwrap();
+        }
+        it.settle().await;
+        let node = it.rig.start(Seat(25)).unwrap();
+        let mut views = node.view_changes();
+        views.wait_for(|_| node.is_active()).await.unwrap();
+        let next_view = timeout(50 * TICK, views.changed());
+        tokio::join!(next_view, it.rig.leave(OWNER)).0.is_ok()
     });
 }
