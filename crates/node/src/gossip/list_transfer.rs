@@ -152,8 +152,8 @@ impl FetchError {
             }
             Self::Dial(DialError::Handshake(_)) | Self::Closed(_) => format!(
                 "the secrets (or CAs) of this node and {seed} differ, the seed is in another cluster, \
-                 or a certificate has expired ({error}); give both nodes the same secret file, or \
-                 correct the seeds, and restart the node that you changed"
+                 a clock is wrong, or a certificate has expired ({error}); check the clocks, give \
+                 both nodes the same secret file, or correct the seeds, and restart the node that you changed"
             ),
             Self::Dial(_)
             | Self::Stream(_)
