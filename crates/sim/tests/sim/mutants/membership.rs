@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_sim::{LinkConditions, rig::Seat};
 
-use super::{ENTRY, Fixture, OWNER, STANDBY, TICK, assert_caught};
+use super::{ENTRY, OWNER, STANDBY, TICK, assert_caught};
 use crate::{asking::ask, deploys::separate};
 
 #[test]
