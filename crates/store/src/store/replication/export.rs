@@ -212,21 +212,23 @@ impl<'a> StoredCounter<'a> {
 
     fn export(&self, now: Nanos, scope: Scope, out: &mut Vec<Series>) {
         let total = self.total();
-        out.extend(total.and_then(|total| self.total_to_series(now, total)));
-
+        let local = total.and_then(|total| self.total_to_series(now, total));
         let table = &self.shard.table;
         if table.foreign_count() == 0 && table.tombstone_count() == 0 {
-            return;
+            return out.extend(local);
         }
         let local_writer = total.map(|total| self.shard.writer_ids.of_total(self.key, total));
-        // The largest series goes first. A receiver that fills up without it could fold its neighbours over it.
+        let to_series = |cell| {
+            must_export(cell, scope, local_writer)
+                .then(|| self.read_only_cell_to_series(now, cell))?
+        };
+        // A receiver that fills up folds what it has. So it must first learn what is deleted, or the sum would outlive
+        // the tombstones. It must then get the largest series, or the sum could pass over that.
+        out.extend(self.cells(Role::Tombstone).filter_map(to_series));
+        out.extend(local);
         let mut foreign: SmallVec<_, INLINE_CELLS> = self.cells(Role::Foreign).collect();
         foreign.sort_by_cached_key(|cell| Reverse(charged_units(cell)));
-        for cell in foreign.into_iter().chain(self.cells(Role::Tombstone)) {
-            if must_export(cell, scope, local_writer) {
-                out.extend(self.read_only_cell_to_series(now, cell));
-            }
-        }
+        out.extend(foreign.into_iter().filter_map(to_series));
     }
 
     /// Computes the local series: the counter's total minus its foreign series.

@@ -311,3 +311,20 @@ fn a_full_counter_spares_its_largest_series() {
     assert_eq!(used_after_folds(None), OPENING_USAGE + 25);
     assert_eq!(used_after_folds(Some(Sabotage::FoldSparesOnlyOldest)), 25);
 }
+
+#[test]
+fn a_full_counter_that_missed_a_reset_keeps_nothing_from_before_it() {
+    let request = request(key(1), every_algorithm(100, 3_600_000)[0].into(), 1);
+    let (owner, stale, slots) = (store_at(1, 500), store_at(2, 500), slot_of(&request));
+    for number in 0..24 {
+        let fallback = store_at(3 + number, 10 * number);
+        fallback.decide(NOW, &request, Mode::Consume);
+        let series = drained(&fallback, NOW, &slots);
+        merge_all(&owner, NOW, &series);
+        merge_all(&stale, NOW, &series);
+    }
+    owner.adjust(NOW, &request, Change::Reset);
+    owner.decide(NOW, &request, Mode::Consume);
+    merge_all(&stale, NOW, &exported(&owner, NOW, &slots));
+    assert_eq!(used_at(&stale, NOW, &request), 1);
+}
