@@ -23,7 +23,8 @@ use smallvec::SmallVec;
 use tollgate_limit::{
     KeyHash, Nanos,
     series::{
-        BASELINE_WRITER, Body, BucketWriters, CounterKind, Series, SeriesRef, SeriesWords, WriterId,
+        BASELINE_WRITER, Body, BucketWriters, CounterKind, Series, SeriesRef, SeriesWords,
+        WriterId, span::supersedes,
     },
 };
 
@@ -222,13 +223,22 @@ impl<'a> StoredCounter<'a> {
             must_export(cell, scope, local_writer)
                 .then(|| self.read_only_cell_to_series(now, cell))?
         };
+        // 0.11.0 leaves tombstones for the parts of a sum. Without the sum, they would delete its units.
+        let is_part = |tombstone: &&[u64]| {
+            let mut live = self
+                .cells(Role::Foreign)
+                .map(cell::writer)
+                .chain(local_writer);
+            live.any(|sum| supersedes(sum, cell::writer(tombstone)))
+        };
+        let (parts, deleted): (Vec<_>, Vec<_>) = self.cells(Role::Tombstone).partition(is_part);
         // A receiver that fills up folds what it has. So it must first learn what is deleted, or the sum would outlive
         // the tombstones. It must then get the largest series, or the sum could pass over that.
-        out.extend(self.cells(Role::Tombstone).filter_map(to_series));
+        out.extend(deleted.into_iter().filter_map(to_series));
         out.extend(local);
         let mut foreign: SmallVec<_, INLINE_CELLS> = self.cells(Role::Foreign).collect();
         foreign.sort_by_cached_key(|cell| Reverse(charged_units(cell)));
-        out.extend(foreign.into_iter().filter_map(to_series));
+        out.extend(foreign.into_iter().chain(parts).filter_map(to_series));
     }
 
     /// Computes the local series: the counter's total minus its foreign series.

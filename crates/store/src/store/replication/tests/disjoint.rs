@@ -3,7 +3,7 @@
 //! No store is told the truth: each may believe at any time that it holds the key, and that the cluster has settled.
 
 use proptest::prelude::*;
-use tollgate_limit::series::span::Span;
+use tollgate_limit::series::{Body, span::Span};
 
 use super::*;
 use crate::{
@@ -327,4 +327,28 @@ fn a_full_counter_that_missed_a_reset_keeps_nothing_from_before_it() {
     owner.decide(NOW, &request, Mode::Consume);
     merge_all(&stale, NOW, &exported(&owner, NOW, &slots));
     assert_eq!(used_at(&stale, NOW, &request), 1);
+}
+
+#[test]
+fn the_tombstones_that_0_11_0_leaves_for_parts_follow_their_sum() {
+    let request = request(key(1), every_algorithm(20, 3_600_000)[0].into(), 1);
+    let (owner, slots) = (
+        owner_without_the_standbys_series(&store_at(2, 0), &request),
+        slot_of(&request),
+    );
+    let parts = exported(&owner, later(10), &slots);
+    owner.compact(later(30), SHARD_COUNT, ClusterState::Alone);
+    let tombstones = Vec::from_iter(parts.iter().map(|part| Series {
+        body: Body::Tombstone,
+        ..part.clone()
+    }));
+    merge_all(&owner, later(30), &tombstones);
+    let (replica, update) = (store_at(4, 0), exported(&owner, later(30), &slots));
+    merge_all(&replica, later(30), &parts);
+    assert_eq!(update.len(), 3);
+    // A crash can cut the update off after any series.
+    for series in update {
+        merge_all(&replica, later(30), &[series]);
+        assert_eq!(used_at(&replica, later(30), &request), 2);
+    }
 }
