@@ -13,12 +13,12 @@ use tokio::{
 };
 use tollgate_limit::Nanos;
 use tollgate_store::Store;
+use tollgate_telemetry::CallerProblems;
 
 use crate::{
     congestion::{Congestion, CongestionGauge, SEVERE_ABOVE},
     distance::Distance,
     task::EssentialTasks,
-    telemetry::caller_problems::CallerProblems,
     throttling::Throttling,
     watch,
 };

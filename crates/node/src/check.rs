@@ -41,6 +41,7 @@ use tollgate_limit::{
     Decision, DelayCap, DirectCounter, Enforcement, LimitCheck, Mode, Nanos, NowOrLater, Policies,
     Verdict,
 };
+use tollgate_telemetry::{Sample, Traffic};
 use tollgate_wire::identity::BootId;
 
 pub(crate) use self::{
@@ -51,11 +52,7 @@ use crate::{
     clock::{Clock as _, TokioClock},
     fallback_counters::FallbackCounters,
     operator_state::OperatorState,
-    telemetry::{
-        hot_keys::Sample,
-        spans::{OpenSpan, Spans},
-        traffic::Traffic,
-    },
+    spans::{OpenSpan, Spans},
 };
 
 #[derive(Debug)]

@@ -6,7 +6,7 @@ use tokio::sync::mpsc;
 use tollgate_cluster::ClusterName;
 use tollgate_limit::{HashKey, NodeId};
 
-use crate::{clock::TokioClock, seeds::Resolve, telemetry::spans::Span};
+use crate::{clock::TokioClock, seeds::Resolve, spans::Span};
 
 /// The settings of one node.
 #[derive(Clone, Debug)]

@@ -19,7 +19,7 @@
 //! 7. `gossip`, `link`
 //! 8. `transport`
 //! 9. `config`, `status`
-//! 10. `absences`, `lost_slots`, `persistence_state`, `telemetry`
+//! 10. `absences`, `lost_slots`, `persistence_state`, `spans`
 //! 11. `activity`, `adjustments::backlog`, `certificates`, `clock`, `credentials`,
 //!     `fallback_counters`, `seeds`, `view`
 //! 12. `throttling`
@@ -52,13 +52,15 @@ mod persistence_state;
 mod replication;
 mod routes;
 pub mod seeds;
+mod spans;
 mod status;
 mod task;
-mod telemetry;
 mod throttling;
 pub mod transport;
 mod view;
 pub mod watch;
+
+pub use tollgate_telemetry::LimitActivity;
 
 pub use self::{
     adjustments::{CorrectionObserver, CounterReading, CounterUnreachable},
@@ -72,10 +74,7 @@ pub use self::{
     owner::{FORMER_PEERS_WAIT, id_of_address},
     persistence::{Persistence, Replay, SavedOperatorState, Storage},
     task::{EssentialTasks, TaskFailure, spawn_boxed},
-    telemetry::{
-        spans::{MAX_SPANS, Span, SpanOperation},
-        traffic::LimitActivity,
-    },
+    spans::{MAX_SPANS, Span, SpanOperation},
     throttling::CpuLimit,
     transport::{
         client_queues::{AuthorizedStream, ClientStream},

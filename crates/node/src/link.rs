@@ -38,6 +38,7 @@ use quinn::Connection;
 use tokio::sync::Notify;
 use tollgate_cluster::{Breaker, BreakerTransition, report::Counter};
 use tollgate_limit::{Nanos, NodeId};
+use tollgate_telemetry::Latencies;
 use tollgate_wire::identity::BootId;
 use tracing::{info, warn};
 
@@ -56,7 +57,7 @@ pub(crate) use self::{
 };
 use crate::{
     activity::Activity, adjustments::backlog::AdjustmentBacklog, clock::TokioClock,
-    status::StatusBoard, telemetry::latencies::Latencies, transport::Tunnel,
+    status::StatusBoard, transport::Tunnel,
 };
 
 /// A peer counts as unresponsive once a reply has been outstanding for this long.

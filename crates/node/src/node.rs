@@ -33,6 +33,7 @@ use std::{
     time::Duration,
 };
 
+use tollgate_telemetry::{limit_worths, Traffic};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 use tollgate_cluster::report::{HotReport, PersistenceReport, TimeoutAdvice};
 use tollgate_limit::{
@@ -64,7 +65,7 @@ use crate::{
     replication::ReplicationDriver,
     routes::RouteTable,
     status::StatusBoard,
-    telemetry::{limit_memory::limit_worths, traffic::Traffic},
+    
     throttling::CpuLimit,
     transport::{
         Http3Connection, Transport, client_queues::AuthorizedStream, tls_config::TlsError,

@@ -32,6 +32,7 @@ use std::sync::{
 };
 
 use parking_lot::Mutex;
+use tollgate_telemetry::MemoryWatch;
 use tollgate_cluster::{
     Adjustment, Cause, Handoff, ProvisionalCharges, SlotState, SlotStates, StallWatch,
     report::{Counters, ReplicaReport},
@@ -61,7 +62,7 @@ use crate::{
     gossip::Control,
     link::RequestGroup,
     routes::{RouteTable, Routes, Target},
-    telemetry::memory_warnings::MemoryWatch,
+    
     view::View,
 };
 

@@ -26,6 +26,7 @@ use quinn::{Connection, RecvStream, SendStream};
 use tokio::runtime::Handle;
 use tollgate_cluster::{ClusterName, REPLACED_AFTER};
 use tollgate_limit::{Nanos, NodeId};
+use tollgate_telemetry::Traffic;
 use tollgate_wire::{
     peer::{Hello, MemberStatus, Reply, Request, read_request},
     version::Protocol,
@@ -42,8 +43,8 @@ use crate::{
     owner::LocalNode,
     replication,
     routes::RouteTable,
+    spans::Spans,
     status::StatusBoard,
-    telemetry::{spans::Spans, traffic::Traffic},
     transport::{
         frames::{Filled, FrameReader, FramesError, StreamError},
         peer_protocol,

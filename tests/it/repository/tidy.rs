@@ -62,13 +62,17 @@ fn no_file_name_lists_topics() {
 }
 
 /// The workspace crates that each crate may depend on.
-const EDGES: [(&str, &[&str]); 18] = [
+const EDGES: [(&str, &[&str]); 19] = [
     ("crates/limit", &[]),
     ("crates/store", &["limit"]),
     ("crates/wire", &["limit"]),
     ("crates/tls", &["wire"]),
     ("crates/cluster", &["limit", "store", "wire"]),
-    ("crates/node", &["limit", "store", "wire", "cluster", "tls"]),
+    ("crates/telemetry", &["limit", "store", "wire", "cluster"]),
+    (
+        "crates/node",
+        &["limit", "store", "wire", "cluster", "telemetry", "tls"],
+    ),
     ("crates/disk", &[]),
     ("crates/envoy", &[]),
     ("crates/logs", &["limit", "store"]),
@@ -199,6 +203,7 @@ fn the_pure_crates_depend_on_no_async_runtime() {
         "tollgate-store",
         "tollgate-wire",
         "tollgate-cluster",
+        "tollgate-telemetry",
     ] {
         assert_builds_without(package, &["tokio ", "quinn", "mio ", "async-std", "smol "]);
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use tollgate_cluster::{Adjustment, ChargeSource};
 use tollgate_limit::{Call, Charge, Decider, Decision, LimitCheck, Mode, Nanos};
+use tollgate_telemetry::Traffic;
 
 use super::{
     credit::Credit,
@@ -19,7 +20,6 @@ use crate::{
     adjustments::{backlog::Stop, router::AdjustmentRouter},
     owner::LocalNode,
     routes::RouteTable,
-    telemetry::traffic::Traffic,
 };
 
 #[derive(Clone, Debug)]

@@ -27,6 +27,7 @@ use tollgate_limit::{
     Outcome, Verdict,
 };
 use tollgate_store::Slots;
+use tollgate_telemetry::Traffic;
 
 use super::{
     deadline::await_handoff,
@@ -46,7 +47,6 @@ use crate::{
     fallback_counters::FallbackCounters,
     owner::{LocalNode, refusing},
     routes::{RouteTable, Routes},
-    telemetry::traffic::Traffic,
 };
 
 #[derive(Debug)]

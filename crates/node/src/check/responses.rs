@@ -7,9 +7,10 @@ use tollgate_limit::{
     Call, CheckRequest, CounterRequest, Decision, LimitCheck, LimitRole, Mode, Nanos, NowOrLater,
     Outcome, Reason,
 };
+use tollgate_telemetry::Sample;
 
 use super::{EntryNode, Observers};
-use crate::{clock::Clock as _, telemetry::hot_keys::Sample};
+use crate::clock::Clock as _;
 
 impl EntryNode {
     /// Charges a response to each of these limits, and passes each result through `finish`.

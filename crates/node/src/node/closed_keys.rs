@@ -1,7 +1,8 @@
 //! Follows the node's list of paused keys and debts at their owners.
 
 use std::{
-    sync::{Arc, Weak},
+    sync::Arc,
+    task::Wake,
     time::Duration,
 };
 
@@ -13,16 +14,30 @@ use super::Node;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Keeps the list current, until the node is dropped.
-pub(super) async fn follow(node: Weak<Node>, changed: Arc<Notify>) {
-    while node.strong_count() > 0 {
-        changed.notified().await;
-        while let Some(node) = node.upgrade()
-            && refresh(&node).await
-        {
-            drop(node);
-            sleep(REFRESH_INTERVAL).await;
+/// Returns the task that keeps the list current, until the node is dropped.
+pub(super) fn follow(node: &Arc<Node>) -> impl Future<Output = ()> + use<> {
+    let changed = Arc::new(ListChanged(Notify::new()));
+    let list = &node.traffic.closed_keys;
+    list.set_follower(Arc::clone(&changed).into());
+    let node = Arc::downgrade(node);
+    async move {
+        while node.strong_count() > 0 {
+            changed.0.notified().await;
+            while let Some(node) = node.upgrade()
+                && refresh(&node).await
+            {
+                drop(node);
+                sleep(REFRESH_INTERVAL).await;
+            }
         }
+    }
+}
+
+struct ListChanged(Notify);
+
+impl Wake for ListChanged {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
     }
 }
 

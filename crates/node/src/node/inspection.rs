@@ -17,6 +17,7 @@ use futures_util::future::join_all;
 use thiserror::Error;
 use tokio::time::timeout;
 use tollgate_limit::{Attributes, Enforcement, KeyHash, Limit, Nanos, NodeId};
+use tollgate_telemetry::{JsonSource, LimitActivity, key_label};
 use tollgate_wire::{
     frame,
     identity::Identity,
@@ -32,10 +33,6 @@ use super::Node;
 use crate::{
     adjustments::CorrectionObserver,
     link::Link,
-    telemetry::{
-        closed_keys, tenant_names,
-        traffic::{JsonSource, LimitActivity},
-    },
     transport::frames::{Filled, FrameReader},
 };
 
@@ -140,7 +137,7 @@ impl Node {
         key: KeyHash,
         left: Nanos,
     ) -> Option<KeyLabel> {
-        let name = closed_keys::label(limit, &tenant_names::display(limit.display_key(attributes)));
+        let name = key_label(limit, attributes);
         let end = self.now().saturating_add(left);
         self.traffic
             .closed_keys

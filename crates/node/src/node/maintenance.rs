@@ -7,6 +7,7 @@
 
 use std::sync::{Arc, Weak};
 
+use tollgate_telemetry::CLEAR_BELOW_PERCENT;
 use tollgate_cluster::TimeoutSlack;
 use tollgate_limit::{Nanos, Series};
 use tracing::warn;
@@ -18,7 +19,7 @@ use super::{
     settled_cluster::ClusterStateTracker,
     stall_tracker::StallTracker,
 };
-use crate::{clock::Clock as _, telemetry::memory_warnings::CLEAR_BELOW_PERCENT};
+use crate::{clock::Clock as _, };
 
 /// While the owner of a key is unreachable, this node counts in its place. It tries this often to report those counts.
 const REPORT_INTERVAL: Nanos = Nanos::from_millis(1_000);

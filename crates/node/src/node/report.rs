@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, iter, sync::atomic::Ordering, time::Duration};
 
+use tollgate_telemetry::{limit_worth, memory_by_name};
 use tollgate_cluster::{
     Cause,
     report::{LimitReport, LinkReport, MemberReport, NodeReport, StatusReport},
@@ -16,7 +17,7 @@ use crate::{
     link::Link,
     persistence::Persister,
     routes::Routes,
-    telemetry::limit_memory::{self, memory_by_name},
+    
     view::View,
 };
 
@@ -202,7 +203,7 @@ impl Node {
         let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
         let windows = limits
             .filter(|limit| {
-                !limit.is_concurrency() && limit_memory::worth(limit) == LimitWorth::Full
+                !limit.is_concurrency() && limit_worth(limit) == LimitWorth::Full
             })
             .filter_map(|limit| Some(limit.representative_rule()?.window().span()));
         let shortest = windows.filter(|window| *window >= DAY).min();

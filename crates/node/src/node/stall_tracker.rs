@@ -5,13 +5,13 @@
 
 use std::sync::atomic::Ordering;
 
+use tollgate_telemetry::LogThrottle;
 use tollgate_cluster::{Cause, REPLACED_AFTER, StallRules};
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::Phase;
 use tracing::{debug, warn};
 
 use super::Node;
-use crate::telemetry::LogThrottle;
 
 /// How many peers a node asks for the cluster's view.
 const VIEW_SAMPLE: usize = 4;

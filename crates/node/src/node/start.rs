@@ -12,6 +12,7 @@ use std::{
 use futures_util::{FutureExt as _, future::join};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use thiserror::Error;
+use tollgate_telemetry::{limit_worths, Traffic};
 use tokio::{
     runtime::Handle,
     sync::{Mutex, Semaphore, mpsc},
@@ -43,7 +44,7 @@ use crate::{
     routes::RouteTable,
     status::StatusBoard,
     task::EssentialTasks,
-    telemetry::{limit_memory::limit_worths, spans::Spans, traffic::Traffic},
+    spans::Spans,
     transport::{
         NodeConnection, Transport, TransportError,
         client_queues::{AuthorizedStream, accept_client_streams},
@@ -402,6 +403,7 @@ fn store_config(config: &NodeConfig, clock: &TokioClock, boot: BootId) -> StoreC
 fn spawn_tasks(node: &Arc<Node>, rng_seed: u64, peers: mpsc::Receiver<NodeConnection>) {
     let tasks = node.essential_tasks();
     let workers = &node.transport.workers;
+    let following = super::closed_keys::follow(node);
     let dialler = Dialler {
         follower: node.local.clone(),
         gossip: node.control.introductions(),
@@ -431,8 +433,6 @@ fn spawn_tasks(node: &Arc<Node>, rng_seed: u64, peers: mpsc::Receiver<NodeConnec
     let accepting = accept_peers(Arc::clone(&node.server), relay, peers);
     workers.spawn(tasks.watch("peer connections", accepting));
     tokio::spawn(tasks.watch("adjustments", Adjuster::run(Arc::downgrade(&node.adjuster))));
-    let changed = Arc::clone(&node.traffic.closed_keys.changed);
-    let following = super::closed_keys::follow(Arc::downgrade(node), changed);
     let maintaining = maintenance::run(Arc::downgrade(node), rng_seed);
     tokio::spawn(tasks.watch("maintenance", join(maintaining, following).map(drop)));
     let handoff_timer = ReplicationDriver::run_handoff_timer(Arc::downgrade(&node.replication));

@@ -30,7 +30,7 @@ use super::{
     deferred::DeferredCheck,
     stream::{Batch, write_reply},
 };
-use crate::{link::RequestGroup, telemetry::spans::OpenSpan, transport::frames::StreamError};
+use crate::{link::RequestGroup, spans::OpenSpan, transport::frames::StreamError};
 
 /// The most deferred checks of one stream.
 const MAX_DEFERRED: usize = 4_096;

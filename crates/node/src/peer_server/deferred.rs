@@ -37,7 +37,7 @@ use super::{
 use crate::{
     clock::Clock as _,
     link::{HandledCharges, Link, PeerCheck, RequestGroup, Response, SentRequest},
-    telemetry::spans::OpenSpan,
+    spans::OpenSpan,
 };
 
 /// Allows for timers that fire late at both ends.

@@ -24,6 +24,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use tollgate_telemetry::live_evictions;
 use tokio::time::{sleep, timeout_at};
 use tollgate_limit::{LimitId, Nanos, SHARD_COUNT, Series, SlotSet};
 use tollgate_store::{LimitMemory, SEND_AFTER, Store, StoreStats};
@@ -40,7 +41,7 @@ use crate::{
     clock::{Clock as _, TokioClock},
     owner::LocalNode,
     persistence_state::PersistenceState,
-    telemetry::memory_warnings::live_evictions,
+    
 };
 
 /// How long a change takes to reach the journal. Replication feeds the journal: it sends a change after [`SEND_AFTER`],

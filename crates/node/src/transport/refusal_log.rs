@@ -11,11 +11,11 @@ use quinn::{Connection, ConnectionError, TransportErrorCode, crypto::rustls::Han
 use rustls::AlertDescription;
 use tollgate_cluster::ClusterName;
 use tollgate_limit::{Nanos, NodeId};
+use tollgate_telemetry::LogThrottle;
 
 use crate::{
     clock::{Clock as _, TokioClock},
     credentials::RoleError,
-    telemetry::LogThrottle,
 };
 
 /// The most refusals that are remembered. The table is cleared when it is full.

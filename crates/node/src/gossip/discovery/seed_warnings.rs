@@ -11,9 +11,10 @@ use std::{
 };
 
 use tollgate_limit::{Nanos, NodeId};
+use tollgate_telemetry::LogThrottle;
 
 use super::{JoinProgress, KnownMembers, dns_delisting::name_of, rounds::Rounds};
-use crate::{gossip::list_transfer::FetchError, telemetry::LogThrottle};
+use crate::gossip::list_transfer::FetchError;
 
 /// The operator is warned of a seed address that has never been a member and has been silent for this long.
 const ADDRESS_GRACE: Nanos = Nanos::from_millis(8_000);

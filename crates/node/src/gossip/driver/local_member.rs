@@ -18,6 +18,7 @@ use std::{
 use rand::rngs::StdRng;
 use tollgate_cluster::{MemberState, Membership, TimeoutSlack};
 use tollgate_limit::{Nanos, NodeId};
+use tollgate_telemetry::LogThrottle;
 use tollgate_wire::identity::{Identity, Phase};
 
 use super::swim::{Notification, Swim};
@@ -31,7 +32,6 @@ use crate::{
         identity::generation_after,
         pool::Pool,
     },
-    telemetry::LogThrottle,
 };
 
 pub(super) struct LocalMember {

@@ -8,13 +8,14 @@ use tollgate_cluster::report::{LATENCY_BOUNDS_MICROS, LatencyReading};
 use tollgate_limit::Nanos;
 
 #[derive(Debug, Default)]
-pub(crate) struct Latencies {
+pub struct Latencies {
     buckets: [AtomicU64; LATENCY_BOUNDS_MICROS.len() + 1],
     sum_nanos: AtomicU64,
 }
 
 impl Latencies {
-    pub(crate) fn record(&self, latency: Nanos) {
+    #[inline]
+    pub fn record(&self, latency: Nanos) {
         let micros = latency.as_nanos() / 1000;
         let bucket = LATENCY_BOUNDS_MICROS.partition_point(|bound| *bound < micros);
         self.buckets[bucket].fetch_add(1, Ordering::Relaxed);
@@ -22,7 +23,7 @@ impl Latencies {
             .fetch_add(latency.as_nanos(), Ordering::Relaxed);
     }
 
-    pub(crate) fn reading(&self) -> LatencyReading {
+    pub fn reading(&self) -> LatencyReading {
         let buckets = std::array::from_fn(|at| self.buckets[at].load(Ordering::Relaxed));
         LatencyReading {
             buckets,

@@ -10,14 +10,14 @@ use tollgate_limit::Nanos;
 use tollgate_store::{LimitMemory, Store, StoreConfig, StoreStats};
 use tracing::warn;
 
-use super::{
-    LogThrottle,
+use crate::{
+    LOG_TARGET, LogThrottle,
     limit_memory::{EVICTION_SHOWN_FOR, EvictedLimits},
 };
 
 const WARN_AT_PERCENT: u64 = 80;
-/// The warning ends below this, so that usage which hovers around [`WARN_AT_PERCENT`] is logged once.
-pub(crate) const CLEAR_BELOW_PERCENT: u64 = 75;
+/// The warning ends below this, so that usage which hovers around `WARN_AT_PERCENT` is logged once.
+pub const CLEAR_BELOW_PERCENT: u64 = 75;
 /// The same two thresholds for the usage with one member gone. They leave some room below the 98% at which eviction
 /// starts.
 const FORECAST_WARN_AT_PERCENT: u64 = 90;
@@ -33,7 +33,7 @@ const FORECAST_FROM_PERCENT: u64 = 5;
 const GROWTH_INTERVAL: Nanos = Nanos::from_millis(60_000);
 
 #[derive(Debug, Default)]
-pub(crate) struct MemoryWatch {
+pub struct MemoryWatch {
     /// The percentage of the budget in use, while it is high.
     high_usage: Option<u64>,
     /// The percentage that would be in use with one member gone, while it is high.
@@ -65,7 +65,7 @@ struct Forecaster {
 
 impl MemoryWatch {
     /// Follows the limits' memory and the used receipts. Call it before [`observe`](Self::observe).
-    pub(crate) fn observe_store(
+    pub fn observe_store(
         &mut self,
         now: Nanos,
         store: &Store,
@@ -87,6 +87,7 @@ impl MemoryWatch {
             if self.forgotten_throttle.try_acquire(now) {
                 let max_memory_mb = stats.max_bytes >> 20;
                 warn!(
+                    target: LOG_TARGET,
                     forgotten,
                     max_memory_mb,
                     "memory for used receipts is full; the oldest ids are rejected, so raise \
@@ -97,7 +98,7 @@ impl MemoryWatch {
     }
 
     /// The warnings that name limits, which not every caller may read.
-    pub(crate) fn limit_warnings(&self, now: Nanos) -> Vec<String> {
+    pub fn limit_warnings(&self, now: Nanos) -> Vec<String> {
         let evictions = self.limits.since(now.saturating_sub(EVICTION_SHOWN_FOR));
         let texts = evictions.map(|(evicted, grown)| {
             format!(
@@ -109,7 +110,7 @@ impl MemoryWatch {
     }
 
     /// Advises more memory before a flood under another limit could reset a quota or a ban.
-    pub(crate) fn quota_advice(&self, lasting_bytes: u64, max_bytes: u64) -> Option<String> {
+    pub fn quota_advice(&self, lasting_bytes: u64, max_bytes: u64) -> Option<String> {
         let growth = self.forecaster.growth_percent.unwrap_or(0);
         let capacity = max_bytes.saturating_sub(StoreConfig::OVERHEAD_BYTES);
         let percent = (lasting_bytes * (100 + growth)).checked_div(capacity)?;
@@ -127,7 +128,7 @@ impl MemoryWatch {
         })
     }
 
-    pub(crate) fn observe(&mut self, now: Nanos, stats: &StoreStats) {
+    pub fn observe(&mut self, now: Nanos, stats: &StoreStats) {
         let (percent, max_memory_mb) = (percent_used(stats), stats.max_bytes >> 20);
         let threshold = match self.high_usage {
             Some(_) => CLEAR_BELOW_PERCENT,
@@ -135,6 +136,7 @@ impl MemoryWatch {
         };
         if self.high_usage.is_none() && percent >= threshold {
             warn!(
+                target: LOG_TARGET,
                 percent,
                 max_memory_mb, "counter memory is nearly full; raise max_memory_mb or add nodes"
             );
@@ -150,7 +152,7 @@ impl MemoryWatch {
     }
 
     /// Updates the warning about the usage with one member gone. `own` is this node in the placement.
-    pub(crate) fn forecast(
+    pub fn forecast(
         &mut self,
         now: Nanos,
         stats: &StoreStats,
@@ -171,6 +173,7 @@ impl MemoryWatch {
         if let (None, Some(percent)) = (self.high_forecast, forecast) {
             let max_memory_mb = stats.max_bytes >> 20;
             warn!(
+                target: LOG_TARGET,
                 percent,
                 max_memory_mb,
                 "counter memory would be full with one member gone; raise max_memory_mb or add \
@@ -181,7 +184,7 @@ impl MemoryWatch {
     }
 
     /// Logs the evictions that no earlier line has reported, regardless of the limit of one line a minute.
-    pub(crate) fn log_evictions(&mut self, stats: &StoreStats) {
+    pub fn log_evictions(&mut self, stats: &StoreStats) {
         let (evicted, max_memory_mb) = (live_evictions(stats), stats.max_bytes >> 20);
         if evicted > self.logged {
             let counters = evicted - self.logged;
@@ -189,6 +192,7 @@ impl MemoryWatch {
             let since = self.unlogged_since.take().unwrap_or_default();
             let (limits, grown): (Vec<_>, Vec<_>) = self.limits.since(since).unzip();
             warn!(
+                target: LOG_TARGET,
                 counters,
                 max_memory_mb,
                 limits = limits.join(", "),
@@ -199,7 +203,7 @@ impl MemoryWatch {
         }
     }
 
-    pub(crate) fn warnings(&self, now: Nanos) -> impl Iterator<Item = String> + use<> {
+    pub fn warnings(&self, now: Nanos) -> impl Iterator<Item = String> + use<> {
         let usage = self.high_usage.map(|percent| {
             format!(
                 "counter memory is {percent}% full, and live counters are evicted at 98%; raise \
@@ -270,7 +274,7 @@ const fn percent_used(stats: &StoreStats) -> u64 {
 }
 
 /// The counters that were evicted while they still counted something.
-pub(crate) const fn live_evictions(stats: &StoreStats) -> u64 {
+pub const fn live_evictions(stats: &StoreStats) -> u64 {
     stats.evicted + stats.evicted_at_limit
 }
 

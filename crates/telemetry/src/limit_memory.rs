@@ -6,26 +6,26 @@ use tollgate_limit::{Limit, LimitId, LimitWorth, Nanos, Policies};
 use tollgate_store::LimitMemory;
 
 /// How long the status shows an eviction.
-pub(super) const EVICTION_SHOWN_FOR: Nanos = Nanos::from_millis(3_600_000);
+pub(crate) const EVICTION_SHOWN_FOR: Nanos = Nanos::from_millis(3_600_000);
 /// A warning or a log line lists this many evicted limits.
 const MAX_LISTED: usize = 5;
 /// The limits of an older release's counters, and those that are no longer configured.
 const UNKNOWN: (&str, &str) = ("", "unknown");
 
 /// What eviction must know of each configured limit, and cannot tell from its counters.
-pub(crate) fn limit_worths(policies: &Policies) -> BTreeMap<LimitId, LimitWorth> {
+pub fn limit_worths(policies: &Policies) -> BTreeMap<LimitId, LimitWorth> {
     let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
     limits
         .map(|limit| {
             (
                 LimitId::configured(limit.policy(), limit.name()),
-                worth(limit),
+                limit_worth(limit),
             )
         })
         .collect()
 }
 
-pub(crate) fn worth(limit: &Limit) -> LimitWorth {
+pub fn limit_worth(limit: &Limit) -> LimitWorth {
     if limit
         .representative_rule()
         .is_some_and(|rule| !rule.is_enforced())
@@ -42,7 +42,7 @@ pub(crate) fn worth(limit: &Limit) -> LimitWorth {
 }
 
 /// The memory of each limit, by its `policy` and `limit` in the metrics.
-pub(crate) fn memory_by_name(
+pub fn memory_by_name(
     mut by_id: BTreeMap<LimitId, LimitMemory>,
     policies: &Policies,
 ) -> BTreeMap<(String, String), LimitMemory> {
@@ -74,14 +74,14 @@ pub(crate) fn memory_by_name(
 
 /// Compares the limits' memory from one eviction to the next.
 #[derive(Debug, Default)]
-pub(super) struct EvictedLimits {
+pub(crate) struct EvictedLimits {
     previous: BTreeMap<(String, String), LimitMemory>,
     /// The last eviction of each limit, and the limit that last caused one. Without a known cause, it is the same limit.
     evictions: BTreeMap<String, (Nanos, String)>,
 }
 
 impl EvictedLimits {
-    pub(super) fn observe(&mut self, now: Nanos, limits: BTreeMap<(String, String), LimitMemory>) {
+    pub(crate) fn observe(&mut self, now: Nanos, limits: BTreeMap<(String, String), LimitMemory>) {
         self.evictions
             .retain(|_, (at, _)| now.saturating_sub(*at) < EVICTION_SHOWN_FOR);
         let cause = self.eviction_cause(&limits);
@@ -120,7 +120,7 @@ impl EvictedLimits {
     }
 
     /// Some of the limits that have lost counters since `since`, each with the limit that grew.
-    pub(super) fn since(&self, since: Nanos) -> impl Iterator<Item = (&str, &str)> {
+    pub(crate) fn since(&self, since: Nanos) -> impl Iterator<Item = (&str, &str)> {
         let recent = self
             .evictions
             .iter()

@@ -1,16 +1,4 @@
-//! Observability: latencies, traffic history, hot and closed keys, memory warnings, trace spans and a throttle for log lines.
-
-pub(crate) mod banned_keys;
-pub(crate) mod caller_problems;
-pub(crate) mod closed_keys;
-pub(crate) mod hot_keys;
-pub(crate) mod latencies;
-pub(crate) mod limit_memory;
-pub(crate) mod memory_warnings;
-mod refusal_history;
-pub(crate) mod spans;
-pub(crate) mod tenant_names;
-pub(crate) mod traffic;
+//! A throttle for recurring log lines.
 
 use tollgate_limit::Nanos;
 
@@ -19,13 +7,13 @@ const LOG_INTERVAL: Nanos = Nanos::from_millis(60_000);
 
 /// Limits a recurring log line to once a minute.
 #[derive(Debug, Default)]
-pub(crate) struct LogThrottle {
+pub struct LogThrottle {
     last: Option<Nanos>,
 }
 
 impl LogThrottle {
-    /// Returns whether to log now: on the first call, and then once per [`LOG_INTERVAL`].
-    pub(crate) fn try_acquire(&mut self, now: Nanos) -> bool {
+    /// Returns whether to log now: on the first call, and then once a minute.
+    pub fn try_acquire(&mut self, now: Nanos) -> bool {
         let is_throttled = self
             .last
             .is_some_and(|last| now.saturating_sub(last) < LOG_INTERVAL);

@@ -16,6 +16,8 @@
 mod first_samples;
 mod key_name;
 mod refusals;
+#[cfg(test)]
+mod tests;
 
 use std::{
     cmp::Reverse,
@@ -34,13 +36,13 @@ use tollgate_limit::{
 };
 use tollgate_wire::peer::{KeyCounts, PeriodReport, RefusedKey, TrafficReport};
 
-pub(super) use self::key_name::text_of;
+pub(crate) use self::key_name::text_of;
 use self::{
     first_samples::FirstSamples,
     key_name::{AliasedKey, Aliases, KeyName},
     refusals::{Description, LAST_DAY, LAST_HOUR, Refusals},
 };
-use super::{banned_keys::BannedKeys, closed_keys::ClosedKeys};
+use crate::{banned_keys::BannedKeys, closed_keys::ClosedKeys};
 
 const PERIOD: Nanos = Nanos::from_millis(10_000);
 /// The most keys that a period tracks.
@@ -50,10 +52,10 @@ const SAMPLES_PER_PERIOD: u64 = 4_096;
 const FIBONACCI_HASH_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[derive(Debug)]
-pub(crate) struct HotKeys {
-    pub(crate) bans: BannedKeys,
+pub struct HotKeys {
+    pub bans: BannedKeys,
     /// A separate list, so that a trial cannot crowd out the real bans.
-    pub(crate) shadow_bans: BannedKeys,
+    pub shadow_bans: BannedKeys,
     /// One check in this many is sampled. A power of two.
     stride: AtomicU64,
     periods: Mutex<Periods>,
@@ -63,7 +65,7 @@ pub(crate) struct HotKeys {
 
 /// The refusals that a report counts.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum RefusalKind {
+pub(crate) enum RefusalKind {
     Enforced,
     Shadow,
     Both,
@@ -100,13 +102,15 @@ struct Ranking {
 }
 
 /// A check that is selected for sampling, and whose keys have no names yet.
-pub(crate) struct Draw {
+#[derive(Debug)]
+pub struct Draw {
     applied: Vec<LimitCheck>,
     weight: u64,
 }
 
 /// A sampled check, with the names of its keys.
-pub(crate) struct Sample {
+#[derive(Debug)]
+pub struct Sample {
     names: SmallVec<(KeyHash, Arc<KeyName>), 2>,
     /// The number of checks that it represents.
     weight: u64,
@@ -160,7 +164,7 @@ impl Sample {
     }
 
     /// Names the keys of a check that represents no traffic, in case one is banned.
-    pub(crate) fn only_for_bans(request: &CheckRequest<'_>, applied: &[LimitCheck]) -> Box<Self> {
+    pub fn only_for_bans(request: &CheckRequest<'_>, applied: &[LimitCheck]) -> Box<Self> {
         let named: SmallVec<_, 2> = applied.iter().collect();
         Self::new(request, applied, &named, 0, |_| None)
     }
@@ -168,7 +172,8 @@ impl Sample {
 
 impl HotKeys {
     /// Returns a draw if the check with this sequence number is selected.
-    pub(crate) fn draw(&self, number: u64, applied: &[LimitCheck]) -> Option<Draw> {
+    #[inline]
+    pub fn draw(&self, number: u64, applied: &[LimitCheck]) -> Option<Draw> {
         let weight = self.weight_if_sampled(number)?;
         let applied = applied.to_vec();
         Some(Draw { applied, weight })
@@ -178,7 +183,7 @@ impl HotKeys {
     ///
     /// A check that is already admitted needs names only for the keys that recur. A pending check may be refused after
     /// its request is gone, so it needs all of them.
-    pub(crate) fn sample(
+    pub fn sample(
         &self,
         now: Nanos,
         draw: &Draw,
@@ -222,7 +227,8 @@ impl HotKeys {
     }
 
     /// Draws and names a check of a counter that the caller names directly instead of through a policy.
-    pub(crate) fn sample_direct(
+    #[inline]
+    pub fn sample_direct(
         &self,
         number: u64,
         counter: &DirectCounter<'_>,
@@ -238,6 +244,7 @@ impl HotKeys {
     }
 
     /// The number of checks that this check represents; `None` if it is not sampled.
+    #[inline]
     fn weight_if_sampled(&self, number: u64) -> Option<u64> {
         let stride = self.stride.load(Ordering::Relaxed);
         // Hash the number: taking every nth check would miss keys of a client that rotates through them.
@@ -246,7 +253,7 @@ impl HotKeys {
         is_multiple_of_stride.then_some(stride)
     }
 
-    pub(crate) fn record(
+    pub fn record(
         &self,
         now: Nanos,
         sample: Sample,
@@ -341,7 +348,7 @@ impl HotKeys {
     }
 
     /// The most frequent keys of the current and the previous period.
-    pub(crate) fn report(&self, now: Nanos) -> HotReport {
+    pub fn report(&self, now: Nanos) -> HotReport {
         let Ranking { length, keys } = self.rank(now);
         self.remember_aliases(keys.iter().map(|entry| &*entry.name));
         let keys = keys.into_iter().map(|entry| HotKey {
@@ -359,7 +366,7 @@ impl HotKeys {
 
     /// As many of those keys as a [`TrafficReport`] takes, and the time that they cover. Half are the most frequent,
     /// and half the most refused of the rest.
-    pub(super) fn busiest(&self, now: Nanos, kind: RefusalKind) -> (Nanos, Vec<KeyCounts>) {
+    pub(crate) fn busiest(&self, now: Nanos, kind: RefusalKind) -> (Nanos, Vec<KeyCounts>) {
         let Ranking { length, mut keys } = self.rank(now);
         for key in &mut keys {
             key.refused = match kind {
@@ -382,7 +389,7 @@ impl HotKeys {
     }
 
     /// The most refused keys of the last `span`, as many as a [`PeriodReport`] takes.
-    pub(super) fn most_refused(
+    pub(crate) fn most_refused(
         &self,
         now: Nanos,
         span: Nanos,
@@ -415,7 +422,7 @@ impl HotKeys {
     }
 
     /// Forgets the names of refused keys that no report can cover.
-    pub(super) fn expire(&self, now: Nanos) {
+    pub(crate) fn expire(&self, now: Nanos) {
         let mut periods = self.periods.lock();
         periods.enforced.expire(now);
         periods.shadow.expire(now);
@@ -423,7 +430,7 @@ impl HotKeys {
     }
 
     /// Those of the aliases that this node has reported, banned or recently named, each with its counter's key.
-    pub(crate) fn resolve(&self, aliases: &[KeyHash]) -> Vec<(KeyHash, KeyHash)> {
+    pub fn resolve(&self, aliases: &[KeyHash]) -> Vec<(KeyHash, KeyHash)> {
         let sampled = self.periods.lock().aliases();
         let reported = self.reported_aliases.lock();
         let mut resolved = Vec::new();
@@ -586,149 +593,4 @@ fn add_to(sketch: &mut SpaceSaving<KeyCount>, key: KeyHash, added: KeyCount) {
     known.refused = known.refused.saturating_add(added.refused);
     known.enforced = known.enforced.saturating_add(added.enforced);
     known.name = added.name;
-}
-
-#[cfg(test)]
-mod tests {
-
-    use std::sync::{Arc, atomic::Ordering};
-
-    use tollgate_limit::{Fallback, Nanos, Policies};
-
-    use super::{PERIOD, RefusalKind, SAMPLES_PER_PERIOD};
-    use crate::node::{
-        Node,
-        tests::cluster::{Cluster, limit, request},
-    };
-
-    fn check(node: &Arc<Node>, now: Nanos, user: &str) {
-        drop(node.check(now, &request(&[("user", user)])).unwrap());
-    }
-
-    #[tokio::test]
-    async fn a_key_is_named_once_while_it_is_in_the_sketch() {
-        let cluster = Cluster::start(1, vec![limit("user", 1_000, Fallback::Deny)]).await;
-        let node = &cluster.nodes[0];
-        check(node, node.now(), "often");
-        let [first, second] = [(); 2].map(|()| {
-            check(node, node.now(), "often");
-            node.traffic.hot.rank(node.now()).keys.remove(0)
-        });
-        assert_eq!((second.checks, &*second.name.text), (3, "user=often"));
-        assert!(Arc::ptr_eq(&first.name, &second.name));
-    }
-
-    /// The name, checks and refusals of each reported key.
-    fn counts(node: &Node, now: Nanos) -> Vec<(String, u64, u64)> {
-        let keys = node.traffic.hot.report(now).keys.into_iter();
-        keys.map(|key| (key.name, key.checks, key.refused))
-            .collect()
-    }
-
-    #[tokio::test]
-    async fn a_key_is_reported_once_it_recurs_or_is_refused() {
-        for (allowed, checks, refused) in [(9, 2, 0), (1, 2, 1), (0, 1, 1)] {
-            let cluster = Cluster::start(1, vec![limit("user", allowed, Fallback::Deny)]).await;
-            let node = &cluster.nodes[0];
-            let now = node.now();
-            for _ in 0..checks {
-                assert_eq!(counts(node, now), []);
-                check(node, now, "ann");
-            }
-            assert_eq!(
-                counts(node, now),
-                [("user=ann".to_owned(), checks, refused)]
-            );
-        }
-    }
-
-    #[tokio::test]
-    async fn a_first_check_counts_for_as_long_as_its_period() {
-        let cluster = Cluster::start(1, vec![limit("user", 9, Fallback::Deny)]).await;
-        let node = &cluster.nodes[0];
-        let start = node.now();
-        let after = |periods: u64| start.saturating_add(Nanos::new(periods * PERIOD.as_nanos()));
-        check(node, start, "ann");
-        // A report also begins the next period.
-        assert_eq!(counts(node, after(1)), []);
-        check(node, start, "ann");
-        assert_eq!(counts(node, after(1)), [("user=ann".to_owned(), 2, 0)]);
-        assert_eq!(counts(node, after(2)), [("user=ann".to_owned(), 1, 0)]);
-        check(node, start, "ann");
-        assert_eq!(counts(node, after(2)), [("user=ann".to_owned(), 2, 0)]);
-    }
-
-    #[tokio::test]
-    async fn keys_that_never_recur_raise_the_stride() {
-        let cluster = Cluster::start(1, vec![limit("user", 9, Fallback::Deny)]).await;
-        let node = &cluster.nodes[0];
-        let hot = &node.traffic.hot;
-        let now = node.now();
-        for user in 0..5 * SAMPLES_PER_PERIOD / 2 {
-            check(node, now, &user.to_string());
-        }
-        assert_eq!(hot.stride.load(Ordering::Relaxed), 2);
-        hot.report(now.saturating_add(PERIOD));
-        assert_eq!(hot.stride.load(Ordering::Relaxed), 2);
-    }
-
-    #[tokio::test]
-    async fn a_remembered_refusal_does_not_keep_a_replaced_limit() {
-        let cluster = Cluster::start(1, vec![limit("user", 0, Fallback::Deny)]).await;
-        let node = &cluster.nodes[0];
-        let hot = &node.traffic.hot;
-        let now = node.now();
-        check(node, now, "refused");
-        let replaced = Arc::downgrade(&hot.rank(now).keys[0].limit);
-        node.replace_policies(Policies::new());
-        let later = now.saturating_add(Nanos::from_millis(60_000));
-        assert!(hot.report(later).keys.is_empty());
-        let refused = hot.most_refused(later, later, RefusalKind::Enforced);
-        assert_eq!(refused[0].key.name, "user=refused");
-        assert_eq!(replaced.strong_count(), 0);
-    }
-
-    #[tokio::test]
-    async fn keys_are_reported_by_name_with_approximate_counts() {
-        let cluster = Cluster::start(1, vec![limit("user", 1_000, Fallback::Deny)]).await;
-        let node = &cluster.nodes[0];
-        let now = node.now();
-        for _ in 0..300 {
-            check(node, now, "often");
-        }
-        for _ in 0..2 {
-            check(node, now, &"x".repeat(100));
-        }
-        let seldom = format!("user={}…", "x".repeat(64));
-        let reported = |now| counts(node, now);
-        assert_eq!(
-            reported(now),
-            [("user=often".to_owned(), 300, 0), (seldom, 2, 0)]
-        );
-        // With far more checks than samples, the counts are estimates.
-        let many = 20 * SAMPLES_PER_PERIOD;
-        for _ in 0..many {
-            check(node, now, "often");
-        }
-        let keys = reported(now);
-        let (name, checks, refused) = &keys[0];
-        assert_eq!(name, "user=often");
-        let close = |reported: u64, exact: u64| reported.abs_diff(exact) < exact / 10;
-        assert!(close(*checks, many + 300), "{checks} of {many}");
-        assert!(close(*refused, many - 700), "{refused} of {many}");
-        // They are forgotten after two periods.
-        let after = |periods: u64| now.saturating_add(Nanos::new(periods * PERIOD.as_nanos()));
-        assert!(reported(after(1)).len() == 2 && reported(after(3)).is_empty());
-        // Their refusals are still known after ten minutes.
-        let minutes = |count: u64| Nanos::from_millis(count * 60_000);
-        let most_refused = |span| {
-            node.traffic
-                .hot
-                .most_refused(after(60), minutes(span), RefusalKind::Both)
-        };
-        let refused = &most_refused(15)[0].key;
-        assert_eq!(refused.name, "user=often");
-        assert!(close(refused.refused, many - 700), "{refused:?}");
-        assert_eq!(most_refused(5), []);
-    }
 }

@@ -8,13 +8,13 @@ use parking_lot::Mutex;
 use tollgate_limit::{KeyHash, LimitCheck, Nanos, Policies};
 use tollgate_wire::peer::health::{KeyLabel, ListedBan, MAX_LISTED_BANS};
 
-use super::closed_keys::label;
+use crate::closed_keys::label;
 
 /// Longer attributes are left out, so that a full list fits in a health report.
 const MAX_ATTRIBUTE_BYTES: usize = 512;
 
 #[derive(Debug, Default)]
-pub(crate) struct BannedKeys(Mutex<BTreeMap<KeyHash, Ban>>);
+pub struct BannedKeys(Mutex<BTreeMap<KeyHash, Ban>>);
 
 #[derive(Debug)]
 struct Ban {
@@ -29,7 +29,7 @@ struct Ban {
 
 impl BannedKeys {
     /// Lists a key that is banned, or whose ban is on its way to the owner. A full list drops the key that was seen longest ago.
-    pub(super) fn record(
+    pub(crate) fn record(
         &self,
         now: Nanos,
         check: &LimitCheck,
@@ -67,14 +67,14 @@ impl BannedKeys {
         }
     }
 
-    pub(super) fn resolve(&self, alias: KeyHash) -> Option<KeyHash> {
+    pub(crate) fn resolve(&self, alias: KeyHash) -> Option<KeyHash> {
         let bans = self.0.lock();
         bans.iter()
             .find_map(|(key, ban)| (ban.alias == Some(alias)).then_some(*key))
     }
 
     /// Bans that an edit has ended stay in the list unreported, because they apply again if it is undone.
-    pub(crate) fn report(&self, now: Nanos, policies: &Policies) -> Vec<ListedBan> {
+    pub fn report(&self, now: Nanos, policies: &Policies) -> Vec<ListedBan> {
         let mut bans = self.0.lock();
         bans.retain(|_, ban| ban.end > now);
         let current = bans.iter().filter(|(_, ban)| ban.applies_under(policies));

@@ -10,7 +10,7 @@ use tollgate_limit::{Attributes, KeyHash, LimitCheck, Nanos};
 use tollgate_store::Store;
 use tollgate_wire::peer::sharing::{TenantName, TenantReport};
 
-use super::hot_keys::text_of;
+use crate::hot_keys::text_of;
 
 /// The most characters of a key or a tenant, so that a full report fits a frame.
 const MAX_TEXT_CHARS: usize = 160;
@@ -18,7 +18,7 @@ const MAX_TEXT_CHARS: usize = 160;
 const MIN_GENERATION: Nanos = Nanos::from_millis(1_000);
 
 #[derive(Debug, Default)]
-pub(crate) struct TenantNames(Mutex<Generations>);
+pub struct TenantNames(Mutex<Generations>);
 
 /// When the newer half is full, it replaces the older.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ struct Generations {
 
 impl TenantNames {
     /// Notes the tenants of a sampled check or a reservation.
-    pub(crate) fn record(&self, now: Nanos, attributes: &Attributes<'_>, applied: &[LimitCheck]) {
+    pub fn record(&self, now: Nanos, attributes: &Attributes<'_>, applied: &[LimitCheck]) {
         for LimitCheck {
             limit, key, tenant, ..
         } in applied
@@ -60,7 +60,7 @@ impl TenantNames {
         }
     }
 
-    pub(super) fn report(&self, now: Nanos, store: &Store) -> TenantReport {
+    pub(crate) fn report(&self, now: Nanos, store: &Store) -> TenantReport {
         let shares = store.tenant_shares(
             now,
             TenantReport::MAX_BUCKETS,
@@ -75,7 +75,7 @@ impl TenantNames {
     }
 
     /// The known tenants' parts of their buckets.
-    pub(super) fn parts(&self) -> BTreeSet<KeyHash> {
+    pub(crate) fn parts(&self) -> BTreeSet<KeyHash> {
         let names = self.0.lock();
         names
             .newer
@@ -93,6 +93,6 @@ pub(crate) fn display<'a>(pairs: impl Iterator<Item = (&'a str, String)>) -> Str
     shortened(&text_of(&pairs))
 }
 
-pub(super) fn shortened(text: &str) -> String {
+pub(crate) fn shortened(text: &str) -> String {
     text.chars().take(MAX_TEXT_CHARS).collect()
 }

@@ -6,7 +6,7 @@ use tollgate_limit::{Nanos, Tally};
 use tollgate_wire::peer::{CheckCounts, LimitCounts, PeriodReport, ShadowReport, TrafficReport};
 
 use super::{DAY, History, LIMIT_INTERVAL, RECENT, Sample, Traffic, keep_busiest};
-use crate::telemetry::hot_keys::RefusalKind;
+use crate::hot_keys::RefusalKind;
 
 const DAY_INTERVAL: Nanos = Nanos::from_millis(300_000);
 

@@ -3,20 +3,19 @@
 //! A node lists a key when it pauses it or settles it into debt. It also learns of such keys from sampled refusals, so
 //! the list outlives the first node. It then follows each key at its owner, where a reset can open it early.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::OnceLock, task::Waker};
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 use tollgate_limit::{
-    CounterRequest, KeyHash, Limit, LimitCheck, Nanos, Outcome, Reason, RefusalCause, Rule, Tenant,
-    Verdict,
+    Attributes, CounterRequest, KeyHash, Limit, LimitCheck, Nanos, Outcome, Reason, RefusalCause,
+    Rule, Tenant, Verdict,
 };
 use tollgate_wire::peer::{
     health::{ClosedKey, Closure, KeyLabel, Settlement},
     sharing::TenantName,
 };
 
-use super::tenant_names::shortened;
+use crate::tenant_names::{display, shortened};
 
 /// The most pauses of one node, and the most debts. Further ones are not listed.
 const MAX_KEYS: usize = 100;
@@ -24,11 +23,10 @@ const MAX_KEYS: usize = 100;
 const MIN_EXTENSION: Nanos = Nanos::from_millis(1_000);
 
 #[derive(Debug, Default)]
-pub(crate) struct ClosedKeys {
+pub struct ClosedKeys {
     pauses: Mutex<BTreeMap<KeyHash, Pause>>,
     debts: Mutex<BTreeMap<KeyHash, Debt>>,
-    /// Wakes the task that follows the keys, when one is added or the list is dropped.
-    pub(crate) changed: Arc<Notify>,
+    follower: OnceLock<Waker>,
 }
 
 #[derive(Debug)]
@@ -52,8 +50,19 @@ struct Debt {
 }
 
 impl ClosedKeys {
+    /// Registers the task that follows the keys. It is woken when a key is added or the list is dropped.
+    pub fn set_follower(&self, waker: Waker) {
+        self.follower.get_or_init(|| waker);
+    }
+
+    fn wake_follower(&self) {
+        if let Some(waker) = self.follower.get() {
+            waker.wake_by_ref();
+        }
+    }
+
     /// Lists a pause that this node has set. Returns whether it is worth a log line.
-    pub(crate) fn record_pause(&self, key: KeyHash, name: KeyLabel, end: Nanos) -> bool {
+    pub fn record_pause(&self, key: KeyHash, name: KeyLabel, end: Nanos) -> bool {
         self.update_pause(
             key,
             || name,
@@ -71,7 +80,7 @@ impl ClosedKeys {
     }
 
     /// Lists a bucket that a settlement of `excess` has left with this `verdict`, if it is in debt.
-    pub(crate) fn record_settlement(
+    pub fn record_settlement(
         &self,
         now: Nanos,
         excess: &CounterRequest,
@@ -90,7 +99,7 @@ impl ClosedKeys {
     }
 
     /// Lists the key of a sampled refusal, if a pause or a long debt has caused it.
-    pub(super) fn record_refusal(&self, now: Nanos, refusal: &LimitCheck, key_text: &str) {
+    pub(crate) fn record_refusal(&self, now: Nanos, refusal: &LimitCheck, key_text: &str) {
         let name = || label(&refusal.limit, key_text);
         let wait = refusal.verdict.retry_after.unwrap_or(Nanos::ZERO);
         let end = now.saturating_add(wait);
@@ -104,7 +113,7 @@ impl ClosedKeys {
         }
     }
 
-    pub(crate) fn report(&self, now: Nanos) -> Vec<ClosedKey> {
+    pub fn report(&self, now: Nanos) -> Vec<ClosedKey> {
         let closed = |name: &KeyLabel, cause, end: Nanos| ClosedKey {
             name: name.clone(),
             cause,
@@ -164,25 +173,25 @@ impl ClosedKeys {
     ) -> Option<&'a mut T> {
         if entries.len() < MAX_KEYS && !entries.contains_key(&key) {
             entries.insert(key, new());
-            self.changed.notify_one();
+            self.wake_follower();
         }
         entries.get_mut(&key)
     }
 
     /// The paused keys, with their ends.
-    pub(crate) fn paused(&self) -> Vec<(KeyHash, Nanos)> {
+    pub fn paused(&self) -> Vec<(KeyHash, Nanos)> {
         let pauses = self.pauses.lock();
         Vec::from_iter(pauses.iter().map(|(key, pause)| (*key, pause.end)))
     }
 
     /// The buckets in debt, with the ends of their debts.
-    pub(crate) fn indebted(&self) -> Vec<(KeyHash, Rule, Nanos)> {
+    pub fn indebted(&self) -> Vec<(KeyHash, Rule, Nanos)> {
         let debts = self.debts.lock();
         Vec::from_iter(debts.iter().map(|(key, debt)| (*key, debt.rule, debt.end)))
     }
 
     /// Takes the owner's `end` of a pause, unless the pause has been extended since it ended at `listed_end`.
-    pub(crate) fn correct_pause(&self, key: KeyHash, listed_end: Nanos, end: Nanos) {
+    pub fn correct_pause(&self, key: KeyHash, listed_end: Nanos, end: Nanos) {
         if let Some(pause) = self.pauses.lock().get_mut(&key)
             && pause.end == listed_end
         {
@@ -191,13 +200,7 @@ impl ClosedKeys {
     }
 
     /// As [`Self::correct_pause`], from the owner's reading of a bucket.
-    pub(crate) fn correct_debt(
-        &self,
-        key: KeyHash,
-        listed_end: Nanos,
-        now: Nanos,
-        reading: &Verdict,
-    ) {
+    pub fn correct_debt(&self, key: KeyHash, listed_end: Nanos, now: Nanos, reading: &Verdict) {
         // The verdict of a paused key does not show its debt.
         if reading.outcome != Outcome::Refuse(Reason::Banned)
             && let Some(debt) = self.debts.lock().get_mut(&key)
@@ -208,14 +211,14 @@ impl ClosedKeys {
     }
 
     /// Drops the keys that are open again. Returns whether any is left.
-    pub(crate) fn drop_open(&self, now: Nanos) -> bool {
+    pub fn drop_open(&self, now: Nanos) -> bool {
         let (mut pauses, mut debts) = (self.pauses.lock(), self.debts.lock());
         pauses.retain(|_, pause| pause.end > now);
         debts.retain(|_, debt| debt.end > now);
         !(pauses.is_empty() && debts.is_empty())
     }
 
-    pub(crate) fn has_unnamed_tenant(&self, now: Nanos) -> bool {
+    pub fn has_unnamed_tenant(&self, now: Nanos) -> bool {
         let debts = self.debts.lock();
         debts
             .values()
@@ -223,7 +226,7 @@ impl ClosedKeys {
     }
 
     /// A settlement has only its tenant's hash. The node that made the reservation knows the name.
-    pub(crate) fn name_tenants(&self, names: &[TenantName]) {
+    pub fn name_tenants(&self, names: &[TenantName]) {
         for (key, debt) in &mut *self.debts.lock() {
             if let Some(tenant) = debt.unnamed_tenant.take()
                 && let Some(name) = names
@@ -243,7 +246,7 @@ impl ClosedKeys {
 
 impl Drop for ClosedKeys {
     fn drop(&mut self) {
-        self.changed.notify_one();
+        self.wake_follower();
     }
 }
 
@@ -251,6 +254,11 @@ impl Debt {
     fn is_long(&self, now: Nanos) -> bool {
         self.end.saturating_sub(now) > self.rule.window().span()
     }
+}
+
+/// The name of the key that `limit` gives these attributes, with credentials masked.
+pub fn key_label(limit: &Limit, attributes: &Attributes<'_>) -> KeyLabel {
+    label(limit, &display(limit.display_key(attributes)))
 }
 
 pub(crate) fn label(limit: &Limit, key_text: &str) -> KeyLabel {

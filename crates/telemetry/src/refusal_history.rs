@@ -22,7 +22,7 @@ const INTERVAL_RECORDS: usize = 1_792;
 const SHARD_RECORDS: usize = 4 * INTERVAL_RECORDS;
 
 #[derive(Debug)]
-pub(super) struct RefusalHistory([Mutex<Shard>; SHARDS]);
+pub(crate) struct RefusalHistory([Mutex<Shard>; SHARDS]);
 
 #[derive(Debug)]
 struct Shard {
@@ -47,7 +47,7 @@ struct Record {
 }
 
 impl RefusalHistory {
-    pub(super) fn new(now: Nanos) -> Self {
+    pub(crate) fn new(now: Nanos) -> Self {
         Self(std::array::from_fn(|_| {
             Mutex::new(Shard {
                 intervals: VecDeque::new(),
@@ -56,7 +56,7 @@ impl RefusalHistory {
         }))
     }
 
-    pub(super) fn record(&self, now: Nanos, key: KeyHash) {
+    pub(crate) fn record(&self, now: Nanos, key: KeyHash) {
         let mut shard = self.shard(key).lock();
         match shard.intervals.back_mut() {
             Some(interval) if interval.is_open(now) => interval.record(now, key.low()),
@@ -65,7 +65,7 @@ impl RefusalHistory {
     }
 
     /// The count includes all of an interval whose last refusal was within the hour.
-    pub(super) fn read(&self, now: Nanos, key: KeyHash) -> KeyRefusals {
+    pub(crate) fn read(&self, now: Nanos, key: KeyHash) -> KeyRefusals {
         let shard = self.shard(key).lock();
         let covered = now.saturating_sub(shard.complete_since).min(RETENTION);
         let mut found = KeyRefusals {

@@ -24,7 +24,7 @@ use tollgate_wire::peer::{
 };
 
 use self::shadow::{RefusalsByMode, ShadowHistory};
-use super::{
+use crate::{
     closed_keys::ClosedKeys,
     hot_keys::{HotKeys, RefusalKind},
     refusal_history::RefusalHistory,
@@ -38,16 +38,16 @@ const RECENT: Nanos = Nanos::from_millis(10_000);
 const HOUR: Nanos = Nanos::from_millis(3_600_000);
 
 #[derive(Debug)]
-pub(crate) struct Traffic {
-    pub(crate) health: OnceLock<JsonSource>,
-    pub(crate) events: OnceLock<JsonSource>,
-    pub(crate) tap: OnceLock<JsonSource>,
-    pub(crate) hot: HotKeys,
-    pub(crate) tenant_names: TenantNames,
-    pub(crate) closed_keys: ClosedKeys,
+pub struct Traffic {
+    pub health: OnceLock<JsonSource>,
+    pub events: OnceLock<JsonSource>,
+    pub tap: OnceLock<JsonSource>,
+    pub hot: HotKeys,
+    pub tenant_names: TenantNames,
+    pub closed_keys: ClosedKeys,
     /// One tally for all *inline* limits, which come with a request instead of from a policy and so are unbounded in
     /// number.
-    pub(crate) inline_tally: Tally,
+    pub inline_tally: Tally,
     refusals: RefusalHistory,
     admitted: Counter,
     refused: Counter,
@@ -59,7 +59,7 @@ pub(crate) struct Traffic {
 }
 
 /// Writes a response whose content only the program knows. Only a tap's poll has a query; the others pass an empty one.
-pub(crate) struct JsonSource(pub(crate) Box<dyn Fn(&str) -> String + Send + Sync>);
+pub struct JsonSource(pub Box<dyn Fn(&str) -> String + Send + Sync>);
 
 impl fmt::Debug for JsonSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -116,7 +116,7 @@ impl Steps {
 }
 
 impl Traffic {
-    pub(crate) fn new(now: Nanos) -> Self {
+    pub fn new(now: Nanos) -> Self {
         let zero = Sample {
             at: now,
             totals: CheckCounts::default(),
@@ -149,7 +149,8 @@ impl Traffic {
     }
 
     /// Counts one check, given the decisions of all its limits.
-    pub(crate) fn count(&self, now: Nanos, limits: &[LimitCheck]) {
+    #[inline]
+    pub fn count(&self, now: Nanos, limits: &[LimitCheck]) {
         let mut is_refused = false;
         let mut would_refuse = false;
         for refusal in limits.iter().filter(|limit| !limit.verdict.is_allowed()) {
@@ -178,12 +179,12 @@ impl Traffic {
     }
 
     /// Counts a request that is blocked or invalid.
-    pub(crate) fn count_refusal_without_counter(&self) {
+    pub fn count_refusal_without_counter(&self) {
         self.refused.increment();
     }
 
     /// Sets the limits to keep a history of. A limit that keeps its tally across a policy reload keeps its history.
-    pub(crate) fn track(&self, at: Nanos, limits: impl Iterator<Item = Arc<Limit>>) {
+    pub fn track(&self, at: Nanos, limits: impl Iterator<Item = Arc<Limit>>) {
         let mut histories = self.histories.lock();
         let mut before = std::mem::take(&mut histories.limits);
         for limit in limits {
@@ -219,7 +220,7 @@ impl Traffic {
     }
 
     /// Takes the samples that are due.
-    pub(crate) fn sample(&self, now: Nanos) {
+    pub fn sample(&self, now: Nanos) {
         self.hot.expire(now);
         let mut histories = self.histories.lock();
         if now.saturating_sub(histories.matches_aged_at) >= MatchReport::TICK {
@@ -244,7 +245,7 @@ impl Traffic {
         }
     }
 
-    pub(crate) fn limit_activity(&self, at: Nanos) -> Vec<LimitActivity> {
+    pub fn limit_activity(&self, at: Nanos) -> Vec<LimitActivity> {
         let histories = self.histories.lock();
         let limits = histories.limits.values().map(|(limit, history)| {
             let totals = totals_of(limit.tally());
@@ -261,7 +262,7 @@ impl Traffic {
         limits.collect()
     }
 
-    pub(crate) fn forget_skips(&self, counters_ids: &[u64]) {
+    pub fn forget_skips(&self, counters_ids: &[u64]) {
         for (limit, history) in self.histories.lock().limits.values_mut() {
             if counters_ids.contains(&limit.counters_id()) {
                 history.skipped_at_load = limit.tally().skipped();
@@ -270,7 +271,7 @@ impl Traffic {
         }
     }
 
-    pub(crate) fn recent_checks(&self, at: Nanos) -> CheckCounts {
+    pub fn recent_checks(&self, at: Nanos) -> CheckCounts {
         let (histories, totals) = (self.histories.lock(), self.totals());
         histories
             .checks
@@ -278,12 +279,7 @@ impl Traffic {
     }
 
     /// The response to an operator's question; `None` if the message is not a request.
-    pub(crate) fn respond(
-        &self,
-        now: Nanos,
-        store: &Store,
-        request: &Inspection,
-    ) -> Option<Inspection> {
+    pub fn respond(&self, now: Nanos, store: &Store, request: &Inspection) -> Option<Inspection> {
         if *request == Inspection::ReportTenants {
             return Some(Inspection::Tenants(self.tenant_names.report(now, store)));
         }
@@ -444,9 +440,9 @@ fn totals_of(tally: &Tally) -> CheckCounts {
 }
 
 /// An hour plus a minute, because the longest report has 60 complete minutes and the current one.
-pub(super) const RETENTION: Nanos = Nanos::from_millis(3_660_000);
+pub(crate) const RETENTION: Nanos = Nanos::from_millis(3_660_000);
 /// How long the refusals in shadow mode are kept, so that a trial can run overnight.
-pub(super) const DAY: Nanos = Nanos::from_millis(86_400_000);
+pub(crate) const DAY: Nanos = Nanos::from_millis(86_400_000);
 
 /// Running totals, from which the number of checks in any recent span can be read. A sample takes 32 bytes.
 #[derive(Debug)]

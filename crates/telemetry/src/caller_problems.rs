@@ -6,6 +6,8 @@ use parking_lot::Mutex;
 use tollgate_limit::{CallerProblem, Nanos};
 use tollgate_wire::peer::health::{CallerFinding, WarningKind};
 
+use crate::LOG_TARGET;
+
 /// The most combinations of a caller and a cause. The one that has occurred least makes room for a new one.
 const MAX_ENTRIES: usize = 64;
 const MAX_CAUSE_BYTES: usize = 256;
@@ -19,7 +21,7 @@ const REJECTION_REPORTED_FOR: Nanos = Nanos::from_millis(30_000);
 const SCAN_DURATION: Nanos = Nanos::from_millis(5_000);
 
 #[derive(Debug, Default)]
-pub(crate) struct CallerProblems(Mutex<Vec<Entry>>);
+pub struct CallerProblems(Mutex<Vec<Entry>>);
 
 #[derive(Debug)]
 struct Entry {
@@ -34,13 +36,7 @@ struct Entry {
 }
 
 impl CallerProblems {
-    pub(crate) fn record(
-        &self,
-        now: Nanos,
-        problem: CallerProblem,
-        caller: Option<IpAddr>,
-        cause: &str,
-    ) {
+    pub fn record(&self, now: Nanos, problem: CallerProblem, caller: Option<IpAddr>, cause: &str) {
         let caller = caller.map(|address| address.to_canonical());
         let (cause, _) = cause.split_at(cause.floor_char_boundary(MAX_CAUSE_BYTES));
         let mut entries = self.0.lock();
@@ -66,7 +62,7 @@ impl CallerProblems {
         });
     }
 
-    pub(crate) fn findings(&self, now: Nanos) -> Vec<CallerFinding> {
+    pub fn findings(&self, now: Nanos) -> Vec<CallerFinding> {
         let entries = self.0.lock();
         let reported = entries.iter().filter(|entry| entry.is_reported(now));
         Vec::from_iter(reported.map(|entry| CallerFinding {
@@ -87,6 +83,7 @@ impl Entry {
         if !self.is_logged && self.kind() == WarningKind::RejectedChecks && self.is_reported(now) {
             self.is_logged = true;
             tracing::warn!(
+                target: LOG_TARGET,
                 caller = self.caller.map(tracing::field::display),
                 cause = self.cause,
                 "rejecting a caller's checks, so its requests may go unchecked"

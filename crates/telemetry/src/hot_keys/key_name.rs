@@ -115,7 +115,7 @@ fn is_valid_in_override(value: &str) -> bool {
 }
 
 /// A key's display name, from the attributes that its limit counts by.
-pub(in crate::telemetry) fn text_of(attributes: &[(String, String)]) -> String {
+pub(crate) fn text_of(attributes: &[(String, String)]) -> String {
     let mut name = String::new();
     for (attribute, value) in attributes {
         if !name.is_empty() {
