@@ -23,11 +23,8 @@ use thiserror::Error;
 use tollgate_cluster::{AdjustmentEnvelope, SlotState};
 use tollgate_limit::{Algorithm, Cost, CounterRequest, Nanos, NodeId, Rule, Verdict};
 
-pub use self::corrections::CorrectionObserver;
-pub(crate) use self::{
-    actions::Actions,
-    bans::{ban_if_exhausted, count_refusals},
-};
+pub(crate) use self::bans::{ban_if_exhausted, count_refusals};
+pub use self::{actions::Actions, corrections::CorrectionObserver};
 use self::{
     backlog::{AdjustmentBacklog, BacklogRoom, RETRY_INTERVAL, Stop},
     router::{AdjustmentRouter, Delivery},

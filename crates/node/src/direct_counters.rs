@@ -34,8 +34,9 @@ use crate::{
     config::NodeConfig,
 };
 
+/// The counters that an Envoy or Redis client names directly, without a policy.
 #[derive(Debug)]
-pub(crate) struct DirectCounters {
+pub struct DirectCounters {
     entry_node: Arc<EntryNode>,
     adjuster: Arc<Adjuster>,
     hash_key: HashKey,
@@ -58,12 +59,16 @@ impl DirectCounters {
         })
     }
 
-    pub(crate) fn limit(&self, space: KeySpace) -> &Arc<Limit> {
+    /// The limit under which metrics report the operations of one protocol.
+    #[must_use]
+    pub fn limit(&self, space: KeySpace) -> &Arc<Limit> {
         &self.limits[space as usize]
     }
 
-    /// Runs a batch, within `timeout` if there is one.
-    pub(crate) fn count(
+    /// Applies independent operations. Those on one counter run in order. Each ends within the check deadline, and all
+    /// within `timeout`.
+    #[must_use]
+    pub fn count(
         self: &Arc<Self>,
         operations: &[CounterOperation<'_>],
         timeout: Option<Duration>,

@@ -225,8 +225,8 @@ impl Control {
         self.published.view_updates.clone()
     }
 
-    /// Completes with the cause if this node can never join the cluster that it has found.
-    pub(crate) async fn join_failure(&self) -> String {
+    /// Completes with the cause if this node can never join the cluster that it has found, and so must stop.
+    pub async fn join_failure(&self) -> String {
         let mut failures = self.published.join_failure.subscribe();
         // `self` holds the sender, so the channel stays open.
         let failure = failures.wait_for(Option::is_some).await;
@@ -247,8 +247,8 @@ impl Control {
         Introductions(self.commands.downgrade())
     }
 
-    /// Rejoins at another IP address.
-    pub(crate) fn change_address(&self, ip: IpAddr) {
+    /// Rejoins at another IP address, on which the node's socket must already receive.
+    pub fn change_address(&self, ip: IpAddr) {
         self.new_ip.send_replace(ip);
     }
 

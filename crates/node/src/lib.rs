@@ -3,7 +3,7 @@
 //! `docs/guide/concepts.md` defines terms such as key and owner, and `docs/internals/architecture.md` slot and series.
 //!
 //! The caller supplies the clock, randomness, socket and DNS resolver ([`Surroundings`]), so the same code runs
-//! in production and in the simulator. Front ends such as HTTP live elsewhere and use the [`Node`] facade.
+//! in production and in the simulator. Front ends such as HTTP live elsewhere and use a [`Node`].
 //!
 //! The control plane (`gossip`) is one task, on its own thread in production. It owns the membership and
 //! publishes a [`View`]. Checks run in the data plane, which reads that view and never waits for the task.
@@ -63,18 +63,20 @@ pub mod watch;
 pub use tollgate_telemetry::LimitActivity;
 
 pub use self::{
-    adjustments::{CorrectionObserver, CounterReading, CounterUnreachable},
+    adjustments::{Actions, CorrectionObserver, CounterReading, CounterUnreachable},
     clock::{Clock, ClockExcursion, TokioClock},
     config::{
         Clients, ControlHost, InlineLimits, NodeConfig, PeerTimeout, Seed, Surroundings, Timeouts,
     },
     credentials::RoleError,
+    direct_counters::DirectCounters,
     down_members::DownMembers,
     node::{InspectionError, Node, NodeSetup, StartError},
+    operator_state::OperatorState,
     owner::{FORMER_PEERS_WAIT, id_of_address},
     persistence::{Persistence, Replay, SavedOperatorState, Storage},
-    task::{EssentialTasks, TaskFailure, spawn_boxed},
     spans::{MAX_SPANS, Span, SpanOperation},
+    task::{EssentialTasks, TaskFailure, spawn_boxed},
     throttling::CpuLimit,
     transport::{
         client_queues::{AuthorizedStream, ClientStream},

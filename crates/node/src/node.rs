@@ -1,8 +1,9 @@
-//! [`Node`], the facade through which the front ends use a running node.
+//! [`Node`], through which the front ends use a running node. It runs checks, and lends out the parts that do the rest:
+//! [`Node::actions`], [`Node::direct_counters`], [`Node::operator_state`] and [`Node::control`].
 //!
 //! The submodules start it (`start`), run its background tasks (`router`, `maintenance`, `monitor`, `voters`,
-//! `settled_cluster`, `detour`), report its state (`report`, `findings`) and that of all members (`inspection`), change the
-//! operator state (`operator_facade`) and stop it (`leave`).
+//! `settled_cluster`, `detour`), report its state (`report`, `findings`) and that of all members (`inspection`), and stop
+//! it (`leave`).
 
 mod closed_keys;
 mod degradation;
@@ -13,7 +14,6 @@ mod inspection;
 mod leave;
 mod maintenance;
 mod monitor;
-mod operator_facade;
 mod report;
 mod router;
 mod schedule;
@@ -25,21 +25,17 @@ pub(crate) mod tests;
 mod voters;
 
 use std::{
-    net::IpAddr,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
 };
 
 use tollgate_telemetry::{limit_worths, Traffic};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 use tollgate_cluster::report::{HotReport, PersistenceReport, TimeoutAdvice};
 use tollgate_limit::{
-    Action, ActionError, AdjustedCounter, Call, CheckError, CheckRequest, Cost, CounterOperation,
-    CounterRequest, CounterState, Decision, Duty, KeyHash, KeySpace, Limit, LimitCheck, LimitSpec,
-    Mode, Nanos, NowOrLater, PauseError, Policies, Receipt, Rule, SlotId, SlotSet,
+    Call, CheckError, CheckRequest, Cost, CounterRequest, Decision, Duty, KeyHash, KeySpace, Limit, LimitCheck, LimitSpec, Mode, Nanos, NowOrLater, Policies, Rule, SlotId, SlotSet,
 };
 use tollgate_wire::{identity::Phase, peer::Hello};
 
@@ -71,7 +67,6 @@ use crate::{
         Http3Connection, Transport, client_queues::AuthorizedStream, tls_config::TlsError,
     },
     view::View,
-    watch,
 };
 
 /// A running node.
@@ -161,59 +156,18 @@ impl Node {
             })
     }
 
-    /// Applies independent operations to counters that an Envoy or Redis client names directly, without a policy. Those
-    /// on one counter run in order. Each ends within the check deadline, and all within `timeout`.
+    /// Changes earlier charges: refunds, settlements, releases, renewals, pauses and resets.
+    #[inline]
     #[must_use]
-    pub fn count(
-        &self,
-        operations: &[CounterOperation<'_>],
-        timeout: Option<Duration>,
-    ) -> NowOrLater<Vec<CounterState>> {
-        self.direct_counters.count(operations, timeout)
+    pub const fn actions(&self) -> &Arc<Actions> {
+        &self.actions
     }
 
-    /// The limit under which metrics report the [`count`](Self::count) operations of one protocol.
+    /// The counters that an Envoy or Redis client names directly, without a policy.
+    #[inline]
     #[must_use]
-    pub fn direct_limit(&self, space: KeySpace) -> &Arc<Limit> {
-        self.direct_counters.limit(space)
-    }
-
-    /// Acts on a receipt, which lists the charges of an earlier check: refunds them, corrects their cost (settle),
-    /// frees concurrency permits (release) or records the request's outcome (report). Completes even if the caller is
-    /// cancelled.
-    ///
-    /// # Errors
-    /// [`ActionError`]: nothing was changed.
-    pub async fn act(
-        &self,
-        now: Nanos,
-        receipt: Receipt,
-        action: Action,
-    ) -> Result<Vec<AdjustedCounter>, ActionError> {
-        self.actions.act(now, receipt, action).await
-    }
-
-    /// Renews the leased permits of a receipt. Returns false if it has none, or they have reached their TTL.
-    ///
-    /// # Errors
-    /// [`ActionError::Unreachable`] after a stall of this node, which may have delayed the call.
-    pub async fn renew(&self, now: Nanos, receipt: &Receipt) -> Result<bool, ActionError> {
-        self.actions.renew(now, receipt).await
-    }
-
-    /// Refuses a key's checks for at least `length`. Returns the time until its pause ends, within the check deadline.
-    pub async fn pause(&self, key: KeyHash, length: Nanos) -> Result<Nanos, PauseError> {
-        self.actions.pause(key, length).await
-    }
-
-    /// Turns a delayed admission into a refusal if one of its keys has been paused since `decided_at`.
-    pub async fn confirm_turn(&self, decided_at: Nanos, decision: &mut Decision) {
-        self.actions.confirm_turn(decided_at, decision).await;
-    }
-
-    /// Rolls back the charges, permits and usage of an admission whose response was never sent.
-    pub async fn withdraw(&self, decided_at: Nanos, decision: &Decision) {
-        self.actions.withdraw(decided_at, decision).await;
+    pub const fn direct_counters(&self) -> &Arc<DirectCounters> {
+        &self.direct_counters
     }
 
     /// How long a client's request that is read now may have waited because this process was stalled.
@@ -221,40 +175,10 @@ impl Node {
         self.local.stalls.recent_stall(self.now())
     }
 
-    /// Refunds the cost of `request`, oldest charges first, on every matching limit except concurrency
-    /// limits. Bans stay. The future returns [`ActionError::Unreachable`] if nothing was changed.
-    ///
-    /// # Errors
-    /// [`CheckError`] if the request is invalid; nothing was changed.
-    pub fn refund(
-        self: Arc<Self>,
-        now: Nanos,
-        request: &CheckRequest<'_>,
-    ) -> Result<
-        impl Future<Output = Result<Vec<AdjustedCounter>, ActionError>> + Send + use<>,
-        CheckError,
-    > {
-        Arc::clone(&self.actions).refund(now, request)
-    }
-
     /// What distance and throttling add to the deadline of a check that starts at `now`.
     #[must_use]
     pub fn deadline_extension(&self, now: Nanos) -> Nanos {
         self.local.activity.deadline_extension(now)
-    }
-
-    /// Clears a key's counter, ban and pause at its owner. Retries stop at the check deadline, because a late reset
-    /// would also clear later charges.
-    ///
-    /// # Errors
-    /// [`CounterUnreachable`] within the check deadline. The reset may or may not have been applied, so retry it.
-    /// A reset also fails while a node is restoring saved counters, which would undo it.
-    pub async fn reset(
-        self: &Arc<Self>,
-        key: KeyHash,
-        rule: Rule,
-    ) -> Result<(), CounterUnreachable> {
-        self.actions.reset(key, rule).await
     }
 
     /// Reads a counter at its owner.
@@ -283,9 +207,24 @@ impl Node {
         activity.throttling.enable(limit, extension);
     }
 
-    /// Completes with the cause if the cluster has a member that is too old for this node, which must then stop.
-    pub async fn join_failure(&self) -> String {
-        self.control.join_failure().await
+    /// The overrides, blocks and switches.
+    #[inline]
+    #[must_use]
+    pub fn operator_state(&self) -> &OperatorState {
+        &self.operator_state
+    }
+
+    /// Why the change of the operator state that was just committed may be missing on most of the cluster.
+    #[must_use]
+    pub fn reach_warning(&self) -> Option<&'static str> {
+        let is_minority = self.local.degradation.is_cut_off();
+        self.operator_state.reach_warning(is_minority)
+    }
+
+    /// The membership task. To stop the node, call [`Node::leave`] and not the methods of this handle.
+    #[must_use]
+    pub const fn control(&self) -> &Control {
+        &self.control
     }
 
     /// The setting that is too short for this round trip to a peer, if there is one.
@@ -335,12 +274,6 @@ impl Node {
         self.control.view()
     }
 
-    /// Subscribes to changes of the view.
-    #[must_use]
-    pub fn view_changes(&self) -> watch::Receiver<Arc<View>> {
-        self.control.changes()
-    }
-
     /// Whether this node is neither joining nor leaving, and so is assigned slots.
     #[must_use]
     pub fn is_active(&self) -> bool {
@@ -387,10 +320,10 @@ impl Node {
     /// Keeps a traffic history for these policies' limits and the node's internal ones.
     fn track_traffic(&self, policies: &Policies) {
         let configured = policies.iter().flat_map(|(_, policy)| policy.limits());
-        let direct = KeySpace::ALL.iter().map(|it| self.direct_limit(*it));
+        let direct = KeySpace::ALL.iter().map(|it| self.direct_counters.limit(*it));
         let limits = configured.chain(direct).cloned();
-        self.traffic
-            .track(self.now(), limits.chain([self.blocked_limit()]));
+        let blocked = Arc::clone(self.operator_state.index().blocked_limit());
+        self.traffic.track(self.now(), limits.chain([blocked]));
     }
 
     /// Members compare their policies by a fingerprint, the XOR of several parts. This replaces one of the parts. A
@@ -412,11 +345,6 @@ impl Node {
             .load()
             .announce_status(&self.statuses.base_status());
         Ok(())
-    }
-
-    /// Rejoins the cluster at another IP address, on which the node's socket must already receive.
-    pub fn change_address(&self, ip: IpAddr) {
-        self.control.change_address(ip);
     }
 
     /// Compiles a limit that came with a check.

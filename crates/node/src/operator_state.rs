@@ -21,9 +21,9 @@ use std::sync::{
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tollgate_cluster::{
-    Author, StateChange, StateMap, Switch, SwitchBoard, report::OverridesReport,
+    Author, StateChange, StateMap, Switch, SwitchBoard, report::{self, OverridesReport},
 };
-use tollgate_limit::{NodeId, OverrideIndex};
+use tollgate_limit::{Attributes, Limit, NodeId, Override, OverrideId, OverrideIndex, Policy};
 use tollgate_wire::{
     identity::BootId,
     peer::{Register, StateEntry, StateValue, Switches},
@@ -48,8 +48,9 @@ const MAX_EXPIRED_AT_ONCE: usize = 2_000;
 /// The most entries that a reload or a save reads under one lock.
 const MAX_READ_AT_ONCE: usize = 256;
 
+/// This node's copy of the overrides, blocks and switches.
 #[derive(Debug)]
-pub(crate) struct OperatorState {
+pub struct OperatorState {
     map: Mutex<StateMap>,
     index: RwLock<OverrideIndex>,
     /// Lets a check skip the index and its lock.
@@ -98,12 +99,13 @@ impl OperatorState {
 
     /// The index, or `None` after one atomic read if there are no overrides. Do not hold it across a change.
     #[inline]
-    pub(crate) fn index_if_nonempty(&self) -> Option<RwLockReadGuard<'_, OverrideIndex>> {
+    pub fn index_if_nonempty(&self) -> Option<RwLockReadGuard<'_, OverrideIndex>> {
         let has_overrides = self.has_overrides.load(Ordering::Relaxed);
         has_overrides.then(|| self.index())
     }
 
-    pub(crate) fn index(&self) -> RwLockReadGuard<'_, OverrideIndex> {
+    /// The overrides under this node's policies. Changes wait for this guard, and checks for them, so drop it at once.
+    pub fn index(&self) -> RwLockReadGuard<'_, OverrideIndex> {
         self.index.read()
     }
 
@@ -111,7 +113,32 @@ impl OperatorState {
         self.context.clock.unix_millis(self.context.clock.now())
     }
 
-    pub(crate) fn set_switch(&self, switch: Switch, on: bool) {
+    /// The override that sets a limit's number for these attributes. [`Limit::rule_under`] gives the resulting rule.
+    pub fn override_for(&self, limit: &Limit, attributes: &Attributes<'_>) -> Option<Arc<Override>> {
+        let index = self.index_if_nonempty()?;
+        index.find_override(limit, attributes, self.unix_ms()).cloned()
+    }
+
+    /// The block that refuses checks of a policy with these attributes.
+    pub fn block_for(&self, policy: (&str, &Policy), attributes: &Attributes<'_>) -> Option<Arc<Override>> {
+        let (unix_ms, node) = (self.unix_ms(), &self.context.node);
+        let block = self.index_if_nonempty()?.block_check(policy, attributes, unix_ms, node)?;
+        let id = block.override_id()?;
+        let previous = OverrideId::new(id.number().saturating_sub(1));
+        let next = self.list_overrides(Some(previous), 1).ok()?.pop();
+        next.filter(|it| it.id == id)
+    }
+
+    /// The switches as this node knows them.
+    pub fn switches(&self) -> report::Switches {
+        report::Switches {
+            kill: self.switches.is_killed(),
+            shadow: self.switches.is_shadow(),
+        }
+    }
+
+    /// Sets the cluster-wide kill or shadow switch. The change reaches every node within a second.
+    pub fn set_switch(&self, switch: Switch, on: bool) {
         let id = match switch {
             Switch::Kill => KILL_ID,
             Switch::Shadow => SHADOW_ID,

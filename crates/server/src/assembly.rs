@@ -211,7 +211,7 @@ impl Startup {
         }
         tokio::select! {
             biased;
-            cause = node.join_failure() => return Err(StartError::system(cause)),
+            cause = node.control().join_failure() => return Err(StartError::system(cause)),
             () = warm_up(&node) => {}
         }
         let _context = workers.enter();
@@ -331,7 +331,7 @@ fn save_start(file: &NodeSettings, data: &DataDir) -> Result<u64, DataDirError> 
 async fn warm_up(node: &Node) {
     let restored = timeout(RESTORE_TIMEOUT, node.restored());
     let has_operator_state = timeout(WARM_UP_TIMEOUT, async {
-        while !node.has_operator_state() {
+        while !node.operator_state().update_caught_up() {
             sleep(Duration::from_millis(5)).await;
         }
     });

@@ -316,12 +316,12 @@ impl Limiter for Service {
     fn act(&self, now: Nanos, receipt: Receipt, action: Action) -> Acted {
         duties::record_action(&self.node, &receipt, &action);
         let node = Arc::clone(&self.node);
-        Box::pin(async move { node.act(now, receipt, action).await })
+        Box::pin(async move { node.actions().act(now, receipt, action).await })
     }
 
     fn renew(&self, now: Nanos, receipt: Receipt) -> BoxFuture<'static, Result<bool, ActionError>> {
         let node = Arc::clone(&self.node);
-        Box::pin(async move { node.renew(now, &receipt).await })
+        Box::pin(async move { node.actions().renew(now, &receipt).await })
     }
 
     fn waiters(&self) -> &Waiters {
@@ -335,7 +335,7 @@ impl Limiter for Service {
     ) -> BoxFuture<'static, Result<Nanos, PauseError>> {
         let (node, events) = (Arc::clone(&self.node), self.events.get().cloned());
         Box::pin(async move {
-            let left = node.pause(target.key, length).await?;
+            let left = node.actions().pause(target.key, length).await?;
             if length > Nanos::ZERO {
                 events::announce_pause(&node, events.as_deref(), &target, left);
             }
@@ -348,7 +348,7 @@ impl Limiter for Service {
         decided_at: Nanos,
         decision: &'a mut Decision,
     ) -> BoxFuture<'a, ()> {
-        Box::pin(self.node.confirm_turn(decided_at, decision))
+        Box::pin(self.node.actions().confirm_turn(decided_at, decision))
     }
 
     fn abandon(&self, decision: &Decision) {
@@ -364,7 +364,9 @@ impl Limiter for Service {
     fn withdraw(&self, decided_at: Nanos, decision: Decision) {
         self.withdrawn_admissions.fetch_add(1, Ordering::Relaxed);
         let node = Arc::clone(&self.node);
-        tollgate_node::spawn_boxed(async move { node.withdraw(decided_at, &decision).await });
+        tollgate_node::spawn_boxed(
+            async move { node.actions().withdraw(decided_at, &decision).await },
+        );
     }
 
     #[inline]
@@ -373,7 +375,7 @@ impl Limiter for Service {
     }
 
     fn refund(&self, now: Nanos, request: &CheckRequest<'_>) -> Result<Acted, CheckError> {
-        let refund = Arc::clone(&self.node).refund(now, request)?;
+        let refund = Arc::clone(self.node.actions()).refund(now, request)?;
         duties::record_refund(&self.node, request);
         Ok(Box::pin(refund))
     }
@@ -395,7 +397,8 @@ impl Limiter for Service {
     }
 
     fn block_attributes(&self) -> Option<Arc<[String]>> {
-        self.node.block_attributes()
+        let index = self.node.operator_state().index_if_nonempty()?;
+        Some(Arc::clone(index.block_attributes()))
     }
 
     fn deny_status(&self, policy: &str) -> StatusCode {
@@ -468,7 +471,7 @@ impl DirectLimiter for Service {
         operations: &[CounterOperation<'_>],
         timeout: Option<Duration>,
     ) -> NowOrLater<Vec<CounterState>> {
-        self.node.count(operations, timeout)
+        self.node.direct_counters().count(operations, timeout)
     }
 
     fn read_counter(
@@ -476,7 +479,7 @@ impl DirectLimiter for Service {
         counter: &DirectCounter<'_>,
     ) -> Pin<Box<dyn Future<Output = Result<CounterView, CounterError>> + Send>> {
         let counter = IdentifiedCounter {
-            limit: Arc::clone(self.node.direct_limit(counter.space())),
+            limit: Arc::clone(self.node.direct_counters().limit(counter.space())),
             key: counter.key(self.hash_key()),
             rule: counter.rule(),
             override_id: None,
@@ -492,13 +495,13 @@ impl DirectLimiter for Service {
         let (key, rule) = (counter.key(self.hash_key()), counter.rule());
         let node = Arc::clone(&self.node);
         Box::pin(async move {
-            let reset = node.reset(key, rule).await;
+            let reset = node.actions().reset(key, rule).await;
             reset.map_err(|_unreachable| CounterError::Unreachable)
         })
     }
 
     fn switches(&self) -> Switches {
-        self.node.switches()
+        self.node.operator_state().switches()
     }
 
     fn allows_inline_limits(&self) -> bool {

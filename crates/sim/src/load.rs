@@ -286,7 +286,7 @@ async fn follow_up(
 ) -> Option<SentFollowUp> {
     let node = rig.node(seat)?;
     let asked = rig.network().now();
-    let act = |action: Action| node.act(node.now(), receipt, action);
+    let act = |action: Action| node.actions().act(node.now(), receipt, action);
     let record = |limits: Vec<AdjustedCounter>| {
         if limits.iter().any(|limit| limit.now.is_none()) {
             rig.pending_adjustments().lock().push((seat, asked));
@@ -300,7 +300,7 @@ async fn follow_up(
             let mut is_reset = true;
             for (limit, value) in values {
                 let (key, rule) = rig.counter(limit, value)?;
-                is_reset &= node.reset(key, rule).await.is_ok();
+                is_reset &= node.actions().reset(key, rule).await.is_ok();
             }
             is_reset
         }

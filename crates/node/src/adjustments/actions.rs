@@ -37,8 +37,9 @@ use crate::{
     config::NodeConfig,
 };
 
+/// Turns clients' refunds, resets and similar requests into changes of counters at their owners.
 #[derive(Debug)]
-pub(crate) struct Actions {
+pub struct Actions {
     pub(super) entry_node: Arc<EntryNode>,
     pub(super) adjuster: Arc<Adjuster>,
     pub(super) claims: Claims,
@@ -74,8 +75,13 @@ impl Actions {
         })
     }
 
-    /// Refunds, settles, reports on or releases a receipt.
-    pub(crate) async fn act(
+    /// Acts on a receipt, which lists the charges of an earlier check: refunds them, corrects their cost (settle),
+    /// frees concurrency permits (release) or records the request's outcome (report). Completes even if the caller is
+    /// cancelled.
+    ///
+    /// # Errors
+    /// [`ActionError`]: nothing was changed.
+    pub async fn act(
         self: &Arc<Self>,
         now: Nanos,
         mut receipt: Receipt,
@@ -148,8 +154,12 @@ impl Actions {
         task.await.unwrap_or(Err(ActionError::Unreachable))
     }
 
-    /// Refunds the cost of a request without a receipt.
-    pub(crate) fn refund(
+    /// Refunds the cost of `request`, oldest charges first, on every matching limit except concurrency
+    /// limits. Bans stay. The future returns [`ActionError::Unreachable`] if nothing was changed.
+    ///
+    /// # Errors
+    /// [`CheckError`] if the request is invalid; nothing was changed.
+    pub fn refund(
         self: Arc<Self>,
         now: Nanos,
         request: &CheckRequest<'_>,
@@ -192,7 +202,7 @@ impl Actions {
 
     /// Returns the charges and permits of a check that was decided at `decided_at`, and whose request will not run.
     /// Its caller never got the receipt, so this needs no claim.
-    pub(crate) async fn withdraw(&self, decided_at: Nanos, decision: &Decision) {
+    pub async fn withdraw(&self, decided_at: Nanos, decision: &Decision) {
         let receipt = Receipt::of(decision, self.clock.unix_seconds(decided_at));
 
         let updates = [Action::Release, Action::Refund].map(|action| {
@@ -216,8 +226,13 @@ impl Actions {
         self.apply_all(timing, others, room).await;
     }
 
-    /// Empties a counter at its owner. A reset that cannot be delivered is not retried.
-    pub(crate) async fn reset(&self, key: KeyHash, rule: Rule) -> Result<(), CounterUnreachable> {
+    /// Clears a key's counter, ban and pause at its owner. Retries stop at the check deadline, because a late reset
+    /// would also clear later charges.
+    ///
+    /// # Errors
+    /// [`CounterUnreachable`] within the check deadline. The reset may or may not have been applied, so retry it.
+    /// A reset also fails while a node is restoring saved counters, which would undo it.
+    pub async fn reset(&self, key: KeyHash, rule: Rule) -> Result<(), CounterUnreachable> {
         // This node may have its own count for the key, and a cached refusal.
         self.entry_node.fallback_counters().reset(key);
         self.entry_node.negative_cache().forget(key);

@@ -15,8 +15,8 @@ use crate::{clock::Clock as _, link::Response, routes::Target};
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Actions {
-    /// Pauses a key for at least `length`. Returns the time until its pause ends.
-    pub(crate) async fn pause(&self, key: KeyHash, length: Nanos) -> Result<Nanos, PauseError> {
+    /// Pauses a key for at least `length`. Returns the time until its pause ends, within the check deadline.
+    pub async fn pause(&self, key: KeyHash, length: Nanos) -> Result<Nanos, PauseError> {
         let deadline = self.entry_node.deadline(self.clock.now());
         while self.clock.now() < deadline {
             if let Some(verdict) = self.pause_at_owner(deadline, key, length).await {
@@ -31,7 +31,7 @@ impl Actions {
 
     /// Turns an admitted check into a refusal if one of its keys was paused while it waited for its turn. If an owner
     /// does not respond, the admission stands.
-    pub(crate) async fn confirm_turn(&self, decided_at: Nanos, decision: &mut Decision) {
+    pub async fn confirm_turn(&self, decided_at: Nanos, decision: &mut Decision) {
         if self.entry_node.switches.is_killed() || self.entry_node.switches.is_shadow() {
             return;
         }

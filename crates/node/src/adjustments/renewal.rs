@@ -12,9 +12,12 @@ use super::{Actions, Adjuster, backlog::Stop};
 use crate::clock::Clock as _;
 
 impl Actions {
-    /// Returns whether the receipt has a permit that can be renewed. Waits for the owners within a check's deadline,
-    /// which paces a caller with many receipts.
-    pub(crate) async fn renew(&self, now: Nanos, receipt: &Receipt) -> Result<bool, ActionError> {
+    /// Renews the leased permits of a receipt. Returns false if it has none, or they have reached their TTL. Waits for
+    /// the owners within a check's deadline, which paces a caller with many receipts.
+    ///
+    /// # Errors
+    /// [`ActionError::Unreachable`] after a stall of this node, which may have delayed the call.
+    pub async fn renew(&self, now: Nanos, receipt: &Receipt) -> Result<bool, ActionError> {
         let adjuster = &self.adjuster;
         // During a stall, the holder may have released the permit, and the owner may have forgotten that.
         if adjuster.local.stalls.recent_stall(now) > RENEWAL_INTERVAL {

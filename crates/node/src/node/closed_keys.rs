@@ -1,10 +1,6 @@
 //! Follows the node's list of paused keys and debts at their owners.
 
-use std::{
-    sync::Arc,
-    task::Wake,
-    time::Duration,
-};
+use std::{sync::Arc, task::Wake, time::Duration};
 
 use futures_util::future::join_all;
 use tokio::{sync::Notify, time::sleep};
@@ -45,7 +41,7 @@ impl Wake for ListChanged {
 async fn refresh(node: &Arc<Node>) -> bool {
     let list = &node.traffic.closed_keys;
     join_all(list.paused().into_iter().map(|(key, end)| async move {
-        if let Ok(left) = node.pause(key, Nanos::ZERO).await {
+        if let Ok(left) = node.actions().pause(key, Nanos::ZERO).await {
             list.correct_pause(key, end, node.now().saturating_add(left));
         }
     }))

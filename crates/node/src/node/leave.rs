@@ -155,7 +155,7 @@ impl Node {
     }
 
     async fn await_replacement(&self) {
-        let mut views = self.view_changes();
+        let mut views = self.control.changes();
         while self.needs_replacement() && views.changed().await.is_ok() {}
     }
 

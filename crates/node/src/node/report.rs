@@ -56,7 +56,7 @@ impl Node {
             missing: self.missing_voters(view).into_iter().collect(),
             is_refused: self.control.discovery().is_refused,
             problems: self.problems(view),
-            switches: self.switches(),
+            switches: self.operator_state.switches(),
             replicas: self.local.replica_report(),
             persistence: self.persistence(),
             overrides: self.operator_state.report(),
@@ -171,8 +171,9 @@ impl Node {
         reports.push(LimitReport::new("", "inline", &self.traffic.inline_tally));
         let direct = KeySpace::ALL
             .iter()
-            .map(|space| report(self.direct_limit(*space)));
-        let internal = direct.chain([report(&self.blocked_limit())]);
+            .map(|space| report(self.direct_counters.limit(*space)));
+        let blocked = report(self.operator_state.index().blocked_limit());
+        let internal = direct.chain([blocked]);
         reports.extend(internal.filter(|limit| limit.decisions().any(|(_, count)| count > 0)));
         reports
     }

@@ -15,8 +15,19 @@ use tracing::info;
 use super::OperatorState;
 
 impl OperatorState {
-    /// Sets all of these overrides or none.
-    pub(crate) fn set_overrides(
+    /// Sets all of these overrides or none. Returns when they are [committed](Self::commit).
+    ///
+    /// # Errors
+    /// [`OverrideError`].
+    pub async fn set_overrides(
+        &self,
+        specs: Vec<OverrideSpec>,
+    ) -> Result<Vec<OverrideChange>, OverrideError> {
+        let changes = self.write_overrides(specs)?;
+        self.commit().await.map(|()| changes)
+    }
+
+    fn write_overrides(
         &self,
         specs: Vec<OverrideSpec>,
     ) -> Result<Vec<OverrideChange>, OverrideError> {
@@ -63,8 +74,16 @@ impl OperatorState {
         Ok(changes)
     }
 
-    /// Removes an override.
-    pub(crate) fn remove_override(&self, id: OverrideId) -> Result<(), OverrideError> {
+    /// Removes an override. Returns when that is [committed](Self::commit).
+    ///
+    /// # Errors
+    /// [`OverrideError`].
+    pub async fn remove_override(&self, id: OverrideId) -> Result<(), OverrideError> {
+        self.write_tombstone(id)?;
+        self.commit().await
+    }
+
+    fn write_tombstone(&self, id: OverrideId) -> Result<(), OverrideError> {
         self.require_caught_up()?;
         let unix_ms = self.unix_ms();
         let mut map = self.map.lock();
@@ -81,7 +100,10 @@ impl OperatorState {
     }
 
     /// At most `count` overrides in the order of their ids, starting after `after`.
-    pub(crate) fn list_overrides(
+    ///
+    /// # Errors
+    /// [`OverrideError::CatchingUp`].
+    pub fn list_overrides(
         &self,
         after: Option<OverrideId>,
         count: usize,

@@ -69,7 +69,7 @@ impl OperatorState {
     }
 
     /// Re-evaluates and returns whether this node has joined and has the cluster's state. Once true, it stays true.
-    pub(crate) fn update_caught_up(&self) -> bool {
+    pub fn update_caught_up(&self) -> bool {
         let mut scheduler = self.pulls.scheduler.lock();
         if scheduler.is_caught_up {
             return true;

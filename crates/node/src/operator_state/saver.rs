@@ -38,8 +38,11 @@ const MIN_LOG_ENTRIES: usize = 4_096;
 
 impl OperatorState {
     /// Waits until the changes so far are on this node's disk. If a peer is reachable, it first waits up to
-    /// [`PEER_TIMEOUT`] for a peer to have them. That wait may time out without causing an error.
-    pub(crate) async fn commit(&self) -> Result<(), OverrideError> {
+    /// a second for a peer to have them. That wait may time out without causing an error.
+    ///
+    /// # Errors
+    /// [`OverrideError::NotSaved`].
+    pub async fn commit(&self) -> Result<(), OverrideError> {
         let sequence = self.current_sequence();
         let routes = self.context.routes.load_full();
         let mut is_unconfirmed = routes.peers().any(|(peer, _)| peer.phase != Phase::Leaving);

@@ -44,7 +44,7 @@ pub(super) async fn run(node: Arc<Node>, edge: Arc<Service>, quic: QuicSettings)
                 "the advertised address {ip} is no longer local, so this node has rejoined at {new}; \
                  update any seeds that name the old address"
             )));
-            node.change_address(new);
+            node.control().change_address(new);
             (ip, notice_periods) = (new, NOTICE_PERIODS);
         } else {
             if !std::mem::replace(&mut is_logged, true) {

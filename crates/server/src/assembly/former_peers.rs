@@ -43,13 +43,13 @@ pub(super) fn start(node: Arc<Node>, data: Arc<DataDir>) {
 }
 
 async fn becomes_active_alone(node: &Node) -> bool {
-    let mut views = node.view_changes();
+    let mut views = node.control().changes();
     let joined = views.wait_for(|view| view.own.is_some()).await;
     joined.is_ok_and(|view| view.members.is_empty())
 }
 
 async fn meets_peer(node: &Node) -> bool {
-    let mut views = node.view_changes();
+    let mut views = node.control().changes();
     views
         .wait_for(|view| !view.members.is_empty())
         .await

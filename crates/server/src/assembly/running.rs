@@ -61,7 +61,7 @@ impl Running {
         let mut join_failure = None;
         let has_failed = tokio::select! {
             biased;
-            cause = node.join_failure() => {
+            cause = node.control().join_failure() => {
                 join_failure = Some(cause);
                 false
             }
@@ -155,7 +155,7 @@ async fn leave(node: &Node, front_ends: FrontEnds, traces: Option<Traces>) {
 /// Saves each new generation, so that the next start uses a larger one. Returns when the membership task
 /// stops.
 async fn save_generations(node: &Node, data: Option<&Arc<DataDir>>) {
-    let mut changes = node.view_changes();
+    let mut changes = node.control().changes();
     let mut saved = 0;
     loop {
         let generation = changes.borrow_and_update().identity.generation;

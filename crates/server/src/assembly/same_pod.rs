@@ -17,7 +17,7 @@ pub(super) fn was_active(file: &NodeSettings, data: Option<&DataDir>) -> bool {
 
 /// Writes the marker once the node is active. A node that crashes sooner must wait again.
 pub(super) async fn mark_when_active(node: Arc<Node>, data: Arc<DataDir>) {
-    let mut views = node.view_changes();
+    let mut views = node.control().changes();
     let is_active = views
         .wait_for(|view| view.phase() == Phase::Active)
         .await

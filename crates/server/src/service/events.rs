@@ -270,7 +270,7 @@ fn confirm(
 }
 
 async fn follow_members(node: Arc<Node>, events: Arc<Events>) {
-    let mut views = node.view_changes();
+    let mut views = node.control().changes();
     views.mark_changed();
     while views.changed().await.is_ok() {
         let view = node.view();

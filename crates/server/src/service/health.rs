@@ -90,7 +90,7 @@ impl Service {
             let service = Arc::clone(self);
             let watcher = cluster_size::watch(
                 min_members,
-                self.node.view_changes(),
+                self.node.control().changes(),
                 |view| {
                     let phases = view
                         .members
@@ -119,7 +119,7 @@ impl Service {
     /// A leaving member may be the only one on which a limit has applied. This node then drops its skipped checks of
     /// that limit, which alone would cause a false warning. The same holds for the duties that its callers have fulfilled.
     async fn follow_departures(self: Arc<Self>, durability: Durability) {
-        let (mut views, mut asked) = (self.node.view_changes(), BTreeSet::new());
+        let (mut views, mut asked) = (self.node.control().changes(), BTreeSet::new());
         let mut known =
             BTreeSet::from_iter(self.node.view().members.iter().map(|member| member.boot));
         while views.changed().await.is_ok() {
@@ -265,7 +265,7 @@ fn older_members(members: &[MemberReport]) -> Vec<String> {
 fn survey(node: &Node, responses: Vec<(NodeId, Result<String, InspectionError>)>) -> Survey {
     let members = node.status().members;
     let mut survey = Survey {
-        switches: node.switches(),
+        switches: node.operator_state().switches(),
         of_policies: credit::small_limits(node),
         older: older_members(&members),
         ..Survey::default()
@@ -297,7 +297,7 @@ fn survey(node: &Node, responses: Vec<(NodeId, Result<String, InspectionError>)>
 
 /// Once this node has joined, learns of the members that went down before it started.
 async fn adopt_down_members(node: Arc<Node>) {
-    let mut views = node.view_changes();
+    let mut views = node.control().changes();
     let has_joined = views
         .wait_for(|it| it.phase() != Phase::Joining)
         .await

@@ -63,8 +63,8 @@ impl Operator for Service {
     }
 
     fn set_switch(&self, switch: Switch, on: bool) -> Switches {
-        self.node.set_switch(switch, on);
-        self.node.switches()
+        self.node.operator_state().set_switch(switch, on);
+        self.node.operator_state().switches()
     }
 
     fn readiness(&self) -> Readiness {
@@ -72,7 +72,7 @@ impl Operator for Service {
             "the node is leaving"
         } else if !self.node.is_active() {
             "the node is joining"
-        } else if !self.node.has_operator_state() {
+        } else if !self.node.operator_state().update_caught_up() {
             "the node is copying overrides and switches"
         } else if !self.node.is_restored() {
             "the node is restoring saved counters"
@@ -204,19 +204,18 @@ impl Operator for Service {
     }
 
     fn full_mask(&self, mask: &str) -> Option<String> {
-        self.node.full_mask(mask)
+        let index = self.node.operator_state().index_if_nonempty()?;
+        index.full_mask(mask).map(str::to_owned)
     }
 
     fn override_for(&self, limit: &Limit, attributes: &Attributes<'_>) -> Option<Arc<Override>> {
-        self.node.override_for(limit, attributes)
+        self.node.operator_state().override_for(limit, attributes)
     }
 
     fn block_for(&self, policy: &str, attributes: &Attributes<'_>) -> Option<Arc<Override>> {
-        let block = self.node.block_for(policy, attributes)?;
-        let id = block.override_id()?;
-        let previous = OverrideId::new(id.number().saturating_sub(1));
-        let next = self.node.overrides(Some(previous), 1).ok()?.pop();
-        next.filter(|it| it.id == id)
+        let policies = self.node.policies();
+        let policy = (policy, policies.policy(policy)?);
+        self.node.operator_state().block_for(policy, attributes)
     }
 
     fn read_identified(
@@ -231,17 +230,17 @@ impl Operator for Service {
         counter: IdentifiedCounter,
     ) -> BoxFuture<'_, Result<(), CounterError>> {
         Box::pin(async move {
-            let reset = self.node.reset(counter.key, counter.rule).await;
+            let reset = self.node.actions().reset(counter.key, counter.rule).await;
             reset.map_err(|_unreachable| CounterError::Unreachable)
         })
     }
 
     fn remove_override(&self, id: OverrideId) -> BoxFuture<'_, Result<(), OverrideError>> {
-        Box::pin(self.node.remove_override(id))
+        Box::pin(self.node.operator_state().remove_override(id))
     }
 
     fn commit(&self) -> BoxFuture<'_, Result<(), OverrideError>> {
-        Box::pin(self.node.commit_operator_state())
+        Box::pin(self.node.operator_state().commit())
     }
 
     fn overrides(
@@ -249,26 +248,26 @@ impl Operator for Service {
         after: Option<OverrideId>,
         count: usize,
     ) -> Result<Vec<Arc<Override>>, OverrideError> {
-        self.node.overrides(after, count)
+        self.node.operator_state().list_overrides(after, count)
     }
 
     fn why_inactive(&self, value: &Override) -> Option<SpecError> {
-        self.node.why_inactive(value)
+        self.node.operator_state().index().validate(value).err()
     }
 
     fn override_warnings(&self, value: &Override) -> Vec<String> {
-        self.node.override_warnings(value)
+        self.node.operator_state().index().warnings(value)
     }
 
     fn set_overrides(
         &self,
         specs: Vec<OverrideSpec>,
     ) -> BoxFuture<'_, Result<Vec<OverrideChange>, OverrideError>> {
-        Box::pin(self.node.set_overrides(specs))
+        Box::pin(self.node.operator_state().set_overrides(specs))
     }
 
     fn change_warnings(&self, value: &Override) -> Vec<String> {
-        let mut warnings = self.node.network_warnings(value);
+        let mut warnings = self.node.operator_state().index().network_warnings(value);
         let uncovered = self.front_ends_without_policies.lock().clone();
         if value.is_block() && !uncovered.is_empty() {
             warnings.push(format!(
@@ -276,7 +275,7 @@ impl Operator for Service {
                 uncovered.join(" or ")
             ));
         }
-        let switches = self.node.switches();
+        let switches = self.node.operator_state().switches();
         if switches.kill || switches.shadow {
             let name = if switches.kill { "kill" } else { "shadow" };
             warnings.push(format!(
@@ -291,7 +290,10 @@ impl Operator for Service {
     }
 
     fn override_has_attributes(&self, value: &Override, given: &[(String, String)]) -> bool {
-        self.node.override_has_attributes(value, given)
+        self.node
+            .operator_state()
+            .index()
+            .has_attributes(value, given)
     }
 }
 
@@ -327,7 +329,7 @@ fn identify(node: &Node, query: CounterQuery) -> Result<IdentifiedCounter, Count
             attribute: attribute.clone(),
         });
     }
-    let by = node.override_for(&limit, &attributes);
+    let by = node.operator_state().override_for(&limit, &attributes);
     let overridden = by.as_ref().and_then(|by| limit.rule_under(by, &attributes));
     let unlimited = || CounterError::Unlimited {
         name: limit.name().to_owned(),

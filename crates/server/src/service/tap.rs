@@ -12,7 +12,7 @@ pub(super) fn start(node: &Node) -> Arc<Tap> {
     let clock = node.clock().clone();
     let tap = Arc::new(Tap::new(
         node.config().node.to_string(),
-        Arc::clone(node.direct_limit(KeySpace::Envoy)),
+        Arc::clone(node.direct_counters().limit(KeySpace::Envoy)),
         Box::new(move || {
             let now = clock.now();
             (now, clock.unix_millis(now))

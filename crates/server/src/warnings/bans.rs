@@ -4,7 +4,6 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use futures_util::future::join_all;
 use tollgate_api::{BannedKey, ClusterWarnings};
-use tollgate_cluster::Switch;
 use tollgate_limit::{Enforcement, KeyHash, Outcome, Reason, Rule};
 use tollgate_node::{Clock as _, Node};
 use tollgate_wire::peer::health::{HealthReport, ListedBan, MAX_LISTED_BANS};
@@ -34,7 +33,7 @@ impl ListedBans {
         let is_enforced = |ban: &ListedBan| rule_of(node, ban).is_some_and(|it| it.is_enforced());
         let (enforced, suspended): (Vec<_>, Vec<_>) =
             self.enforced.into_iter().partition(is_enforced);
-        let is_switched = node.is_switched(Switch::Shadow);
+        let is_switched = node.operator_state().switches().shadow;
         let shadow = self
             .shadow
             .iter()

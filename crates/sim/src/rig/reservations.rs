@@ -133,6 +133,7 @@ impl Reservations {
 
     async fn adjust(&self, node: &Arc<Node>, it: &Reservation) {
         let result = node
+            .actions()
             .act(node.now(), it.receipt.clone(), it.action.clone())
             .await;
         let live = self.rig.live_nodes();

@@ -59,7 +59,9 @@ pub(crate) async fn acquire(node: &Arc<Node>, values: Values<'_>) -> Decision {
 pub(crate) type ActionResult = Result<Vec<AdjustedCounter>, ActionError>;
 
 pub(crate) async fn act(node: &Arc<Node>, receipt: &Receipt, action: Action) -> ActionResult {
-    node.act(node.now(), receipt.clone(), action).await
+    node.actions()
+        .act(node.now(), receipt.clone(), action)
+        .await
 }
 
 /// The action that settles a reservation at this cost.
@@ -73,7 +75,7 @@ pub(crate) fn settling(units: u64) -> Action {
 /// Refunds this cost without a receipt.
 pub(crate) async fn refund(node: &Arc<Node>, values: Values<'_>, units: u64) -> ActionResult {
     let request = request(Call::Refund, values, units);
-    let refund = Arc::clone(node).refund(node.now(), &request);
+    let refund = Arc::clone(node.actions()).refund(node.now(), &request);
     refund.unwrap().await
 }
 
@@ -134,7 +136,7 @@ impl Cluster {
         value: &str,
     ) -> Result<(), CounterUnreachable> {
         let (key, rule) = self.key_and_rule(limit, value);
-        self.nodes[node].reset(key, rule).await
+        self.nodes[node].actions().reset(key, rule).await
     }
 }
 

@@ -209,7 +209,7 @@ fn a_refund_or_reset_frees_remembered_usage() {
             act(&node, &charge, Action::Refund).await.unwrap();
             assert_eq!(key.spend(&node).await, 60, "{key:?}");
             let (hash, rule) = rig.counter(key.limit, &key.value).unwrap();
-            node.reset(hash, rule).await.unwrap();
+            node.actions().reset(hash, rule).await.unwrap();
             assert_eq!(key.spend(&node).await, UNITS, "{key:?}");
         }
     });
@@ -223,7 +223,7 @@ fn a_reset_through_another_node_frees_remembered_usage() {
         for key in &keys {
             assert_eq!(key.spend(&node).await, UNITS);
             let (hash, rule) = rig.counter(key.limit, &key.value).unwrap();
-            other.reset(hash, rule).await.unwrap();
+            other.actions().reset(hash, rule).await.unwrap();
         }
         sleep(SECOND).await;
         separate(rig, &[3], &[1, 2]);

@@ -61,12 +61,19 @@ fn run(counter: DirectCounter<'_>, scenario: impl AsyncFnOnce(&Cluster, Roles)) 
 }
 
 async fn one(node: &Node, operation: CounterOperation<'_>) -> CounterState {
-    node.count(&[operation], None).resolve().await[0]
+    node.direct_counters()
+        .count(&[operation], None)
+        .resolve()
+        .await[0]
 }
 
 /// Whether each operation was over the limit, and what was used after it.
 async fn batch(node: &Node, operations: &[CounterOperation<'_>]) -> Vec<(bool, u64)> {
-    let states = node.count(operations, None).resolve().await;
+    let states = node
+        .direct_counters()
+        .count(operations, None)
+        .resolve()
+        .await;
     states.iter().map(|it| (it.is_over, it.used)).collect()
 }
 
@@ -80,7 +87,10 @@ fn concurrent_batches_share_one_count_and_need_no_round_trip_per_charge() {
                 ..LinkConditions::default()
             });
             let (start, charges) = (network.now(), vec![counter.charge(1); 1000]);
-            assert_matches!(roles.owner.count(&charges[..100], None), NowOrLater::Now(_));
+            assert_matches!(
+                roles.owner.direct_counters().count(&charges[..100], None),
+                NowOrLater::Now(_)
+            );
             let (first, second) = tokio::join!(
                 batch(&roles.entry, &charges),
                 batch(&roles.standby, &charges)
@@ -153,7 +163,7 @@ fn a_cached_refusal_of_a_window_applies_only_while_it_is_overdrawn() {
         let key = counter.key(&entry.config().hash_key);
         let read = entry.counter(key, counter.rule()).await.unwrap().verdict;
         assert_eq!((read.is_allowed(), read.used), (false, 19));
-        entry.reset(key, counter.rule()).await.unwrap();
+        entry.actions().reset(key, counter.rule()).await.unwrap();
         assert_eq!(charge(counter, 1).await, (false, 1, DecidedBy::Owner));
     });
 }
@@ -237,6 +247,7 @@ fn the_fallback_answers_within_the_timeout_and_its_debt_is_counted_once() {
             }
             let start = network.now();
             let state = entry
+                .direct_counters()
                 .count(&[counter.charge(3)], Some(timeout))
                 .resolve()
                 .await[0];
@@ -261,7 +272,9 @@ fn a_refund_in_fallback_takes_effect_at_once_and_reaches_the_owner_once() {
             one(&entry, counter.charge(4)).await;
             cluster.rig.suspend(seat(&entry));
             // Reads time out until both circuit breakers are open.
-            while let NowOrLater::Later(read) = entry.count(&[counter.charge(0)], None) {
+            while let NowOrLater::Later(read) =
+                entry.direct_counters().count(&[counter.charge(0)], None)
+            {
                 read.await;
             }
             let found = batch(&entry, &[counter.charge(3), counter.refund(2)]).await;
@@ -377,15 +390,15 @@ fn reports_and_the_kill_switch_cover_direct_counters() {
                 (&*hot.policy, &*hot.name, hot.refused),
                 ("(envoy)", "domain=shop, user=ann", 2)
             );
-            let tally = node.direct_limit(KeySpace::Envoy).tally();
+            let tally = node.direct_counters().limit(KeySpace::Envoy).tally();
             assert_eq!(tally.refused(DecidedBy::Owner), 2);
         }
-        entry.set_switch(Switch::Kill, true);
+        entry.operator_state().set_switch(Switch::Kill, true);
         assert_eq!(
             batch(&entry, &[counter.charge(9), counter.refund(1)]).await,
             [(false, 0), (false, 4)]
         );
-        entry.set_switch(Switch::Kill, false);
+        entry.operator_state().set_switch(Switch::Kill, false);
         assert_eq!(one(&entry, counter.charge(0)).await.used, 4);
     });
 }
@@ -395,12 +408,20 @@ fn every_operation_in_a_minority_is_degraded() {
     let counter = window(5, HOUR);
     run(counter, async |cluster, Roles { owner, .. }| {
         let operations = [counter.charge(2), counter.refund(1), counter.charge(0)];
-        let healthy = owner.count(&operations, None).resolve().await;
+        let healthy = owner
+            .direct_counters()
+            .count(&operations, None)
+            .resolve()
+            .await;
         assert!(healthy.iter().all(|state| !state.degraded), "{healthy:?}");
         sleep(30 * SECOND).await;
         cluster.rig.suspend(seat(&owner));
         sleep(10 * SECOND).await;
-        let isolated = owner.count(&operations, None).resolve().await;
+        let isolated = owner
+            .direct_counters()
+            .count(&operations, None)
+            .resolve()
+            .await;
         assert!(isolated.iter().all(|state| state.degraded), "{isolated:?}");
     });
 }

@@ -462,6 +462,7 @@ fn rollbacks_refunds_and_settlements_change_a_tenants_use() {
         assert_eq!(percents().await, [50, 50]);
 
         entry
+            .actions()
             .act(entry.now(), receipt(&entry, &reserved), settling(160))
             .await
             .unwrap();
@@ -486,6 +487,7 @@ fn a_ttl_lets_a_long_call_settle_once() {
         }
         let settle = async |index: usize, units| {
             entry
+                .actions()
                 .act(entry.now(), reserved[index].clone(), settling(units))
                 .await
         };

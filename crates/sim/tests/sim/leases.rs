@@ -78,7 +78,7 @@ impl Cluster {
             pass(RENEWAL_INTERVAL).await;
             for permit in permits {
                 let node = self.entry();
-                node.renew(node.now(), permit).await.unwrap();
+                node.actions().renew(node.now(), permit).await.unwrap();
             }
         }
     }
@@ -200,7 +200,7 @@ fn a_renewal_restores_no_permit_that_was_released_or_reset() {
             cluster.while_held(&permits, seconds(6)).await;
             let (key, rule) = cluster.0.counter(LIMIT, &user).unwrap();
             match is_reset {
-                true => cluster.entry().reset(key, rule).await.unwrap(),
+                true => cluster.entry().actions().reset(key, rule).await.unwrap(),
                 false => cluster.release(&permits).await,
             }
             let faults = async {

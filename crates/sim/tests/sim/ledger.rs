@@ -531,7 +531,8 @@ impl Job {
         // A client repeats a call that gets 503.
         for Entry { node, runtime, .. } in [self.adjusted_at.clone(), self.adjusted_at] {
             let (receipt, action) = (receipt.clone(), action.clone());
-            let acting = runtime.spawn(async move { node.act(node.now(), receipt, action).await });
+            let acting =
+                runtime.spawn(async move { node.actions().act(node.now(), receipt, action).await });
             match timeout(PATIENCE, acting).await.unwrap().unwrap() {
                 Ok(limits) => {
                     job.is_pending = limits.iter().any(|it| it.now.is_none());

@@ -59,7 +59,8 @@ fn lasting(mut spec: OverrideSpec, lifetime: Nanos) -> OverrideSpec {
 }
 
 async fn set(node: &Node, spec: OverrideSpec) -> Arc<Override> {
-    node.set_overrides(vec![spec])
+    node.operator_state()
+        .set_overrides(vec![spec])
         .await
         .unwrap()
         .remove(0)
@@ -67,7 +68,7 @@ async fn set(node: &Node, spec: OverrideSpec) -> Arc<Override> {
 }
 
 fn listed(node: &Node) -> Option<Vec<Arc<Override>>> {
-    node.overrides(None, usize::MAX).ok()
+    node.operator_state().list_overrides(None, usize::MAX).ok()
 }
 
 fn sorted(overrides: &[&Arc<Override>]) -> Option<Vec<Arc<Override>>> {
@@ -86,7 +87,7 @@ async fn agree(rig: &Rig, patience: Duration, expected: &[&Arc<Override>]) {
 /// Starts a node, and returns its overrides at the moment that it is ready.
 async fn join(rig: &Rig, number: u8) -> Option<Vec<Arc<Override>>> {
     let node = rig.start(Seat(number)).unwrap();
-    let is_ready = || node.has_operator_state();
+    let is_ready = || node.operator_state().update_caught_up();
     rig.wait_until("ready", PATIENCE, is_ready).await.unwrap();
     listed(&node)
 }
@@ -116,7 +117,11 @@ async fn set_change_and_remove(rig: &Rig) {
         assert_eq!(*id.get_or_insert(new.id), new.id);
         check_on_all(units, id).await;
     }
-    node(rig, 2).remove_override(id.unwrap()).await.unwrap();
+    node(rig, 2)
+        .operator_state()
+        .remove_override(id.unwrap())
+        .await
+        .unwrap();
     agree(rig, SPREAD / 2, &[]).await;
     check_on_all(UNITS, None).await;
 }
@@ -168,7 +173,11 @@ fn every_algorithm_keeps_its_usage_through_an_override() {
             let decision = acquire(&entry, key).await;
             assert!(decision.is_allowed() && decision.headline().is_none());
             assert_eq!(decision.limits[0].override_id(), Some(lifted.id));
-            entry.remove_override(lifted.id).await.unwrap();
+            entry
+                .operator_state()
+                .remove_override(lifted.id)
+                .await
+                .unwrap();
             assert_eq!(admitted().await, 0, "{}", spec.name);
         }
     });
@@ -187,6 +196,8 @@ fn a_block_charges_nothing_yields_to_the_switches_and_expires() {
         assert!((3_900..=4_000).contains(&headline.verdict.retry_after.unwrap().ceil_millis()));
         assert_eq!(
             node(rig, 2)
+                .operator_state()
+                .index()
                 .blocked_limit()
                 .tally()
                 .refused(DecidedBy::Switch),
@@ -194,13 +205,13 @@ fn a_block_charges_nothing_yields_to_the_switches_and_expires() {
         );
         assert_eq!(node(rig, 2).hot_keys().keys[0].refused, 1);
         for (switch, limits) in [(Switch::Kill, 1), (Switch::Shadow, 2)] {
-            entry.set_switch(switch, true);
+            entry.operator_state().set_switch(switch, true);
             let decision = ask(&entry, key, 1).await;
             assert_eq!(
                 (decision.is_allowed(), decision.limits.len()),
                 (true, limits)
             );
-            entry.set_switch(switch, false);
+            entry.operator_state().set_switch(switch, false);
         }
         sleep(Duration::from_secs(5)).await;
         assert_eq!(ask(&entry, key, 1).await.limits[0].verdict.used, 2);
@@ -221,20 +232,28 @@ fn the_later_change_wins_when_a_partition_heals() {
         }
         sleep(Duration::from_secs(20)).await;
         set(&left, lasting(block("a"), HOUR)).await;
-        right.remove_override(removed.id).await.unwrap();
-        right.remove_override(renewed.id).await.unwrap();
+        right
+            .operator_state()
+            .remove_override(removed.id)
+            .await
+            .unwrap();
+        right
+            .operator_state()
+            .remove_override(renewed.id)
+            .await
+            .unwrap();
         let renewed = set(&left, lasting(block("b"), HOUR)).await;
         set(&left, raise("c", 1)).await;
         let later = set(&right, raise("c", 2)).await;
         let only_left = set(&left, raise("d", 3)).await;
-        right.set_switch(Switch::Shadow, true);
+        right.operator_state().set_switch(Switch::Shadow, true);
         rig.network().heal_all();
         agree(rig, PATIENCE, &[&renewed, &later, &only_left]).await;
         sleep(SPREAD).await;
         assert!(
             rig.nodes()
                 .iter()
-                .all(|(_, it)| it.is_switched(Switch::Shadow))
+                .all(|(_, it)| it.operator_state().switches().shadow)
         );
     });
 }
@@ -261,14 +280,18 @@ fn a_week_old_disk_brings_nothing_back() {
         let expiring = set(&entry, lasting(block("expiring"), HOUR)).await;
         let shortened = set(&entry, block("shortened")).await;
         let changed = set(&entry, raise("changed", 1)).await;
-        entry.set_switch(Switch::Kill, true);
+        entry.operator_state().set_switch(Switch::Kill, true);
         agree(rig, SPREAD, &[&removed, &expiring, &shortened, &changed]).await;
         sleep(Duration::from_secs(1)).await;
         rig.crash(Seat(3));
-        entry.remove_override(removed.id).await.unwrap();
+        entry
+            .operator_state()
+            .remove_override(removed.id)
+            .await
+            .unwrap();
         set(&entry, lasting(block("shortened"), HOUR)).await;
         let changed = set(&entry, raise("changed", 2)).await;
-        entry.set_switch(Switch::Kill, false);
+        entry.operator_state().set_switch(Switch::Kill, false);
         sleep(Duration::from_secs(20)).await;
         rig.shift_wall_clock((7 * DAY_MS).cast_signed());
         // The tombstones must also survive a restart.
@@ -282,7 +305,7 @@ fn a_week_old_disk_brings_nothing_back() {
         assert!(
             rig.nodes()
                 .iter()
-                .all(|(_, it)| !it.is_switched(Switch::Kill))
+                .all(|(_, it)| !it.operator_state().switches().kill)
         );
     });
 }
@@ -299,13 +322,19 @@ fn what_is_acknowledged_survives_killing_all_nodes_at_once() {
         let removed = set(&node(rig, 3), block("b")).await;
         restart().await;
         agree(rig, PATIENCE, &[&kept, &removed]).await;
-        node(rig, 2).remove_override(removed.id).await.unwrap();
+        node(rig, 2)
+            .operator_state()
+            .remove_override(removed.id)
+            .await
+            .unwrap();
         restart().await;
         agree(rig, PATIENCE, &[&kept]).await;
-        node(rig, 3).set_switch(Switch::Shadow, true);
-        node(rig, 3).commit_operator_state().await.unwrap();
+        node(rig, 3)
+            .operator_state()
+            .set_switch(Switch::Shadow, true);
+        node(rig, 3).operator_state().commit().await.unwrap();
         restart().await;
-        assert!(node(rig, 3).is_switched(Switch::Shadow));
+        assert!(node(rig, 3).operator_state().switches().shadow);
     });
 }
 
@@ -313,20 +342,27 @@ fn what_is_acknowledged_survives_killing_all_nodes_at_once() {
 fn replacing_every_node_in_turn_keeps_the_overrides_without_any_disk() {
     run(3, false, async |rig| {
         let specs = (0..600).map(|it| raise(&it.to_string(), it)).collect();
-        let changes = node(rig, 1).set_overrides(specs).await.unwrap();
+        let changes = node(rig, 1)
+            .operator_state()
+            .set_overrides(specs)
+            .await
+            .unwrap();
         let mut all: Vec<_> = changes.into_iter().map(|change| change.entry).collect();
         node(rig, 1)
+            .operator_state()
             .remove_override(all.remove(0).id)
             .await
             .unwrap();
-        node(rig, 1).set_switch(Switch::Shadow, true);
+        node(rig, 1)
+            .operator_state()
+            .set_switch(Switch::Shadow, true);
         let all: Vec<_> = all.iter().collect();
         for old in 1..=3 {
             assert_eq!(join(rig, old + 3).await, sorted(&all));
             rig.leave(Seat(old)).await;
         }
         agree(rig, SPREAD, &all).await;
-        assert!(node(rig, 6).is_switched(Switch::Shadow));
+        assert!(node(rig, 6).operator_state().switches().shadow);
     });
 }
 
@@ -339,7 +375,11 @@ fn a_clock_that_is_ahead_neither_expires_nor_pins_an_override() {
         ahead.clock().set_unix_millis(unix_ms() + DAY_MS);
         let from_the_future = set(&ahead, block("b")).await;
         sleep(Duration::from_secs(5)).await;
-        right.remove_override(from_the_future.id).await.unwrap();
+        right
+            .operator_state()
+            .remove_override(from_the_future.id)
+            .await
+            .unwrap();
         sleep(SPREAD).await;
         assert_eq!(
             (listed(&right), listed(&ahead)),
@@ -359,7 +399,10 @@ fn a_change_that_cannot_be_saved_applies_and_is_not_acknowledged() {
             ("b", DiskFault::Fail(ErrorKind::StorageFull)),
         ] {
             disk.set_fault(Some(fault));
-            let result = node(rig, 1).set_overrides(vec![block(user)]).await;
+            let result = node(rig, 1)
+                .operator_state()
+                .set_overrides(vec![block(user)])
+                .await;
             assert_matches!(result, Err(OverrideError::NotSaved(_)));
             assert!(!ask(&node(rig, 1), &[("user", user)], 1).await.is_allowed());
         }
@@ -380,7 +423,11 @@ fn overrides_add_no_idle_packets() {
             let specs = (0..overrides)
                 .map(|it| raise(&it.to_string(), it))
                 .collect();
-            node(rig, 1).set_overrides(specs).await.unwrap();
+            node(rig, 1)
+                .operator_state()
+                .set_overrides(specs)
+                .await
+                .unwrap();
             sleep(Duration::from_secs(10)).await;
             let before = rig.network().trace().sent();
             sleep(Duration::from_secs(52)).await;
@@ -399,12 +446,19 @@ fn the_cap_refuses_a_new_override_but_no_change_and_a_joining_node_gets_them_all
         let specs = (1..MAX_OVERRIDES)
             .map(|it| block(&it.to_string()))
             .collect();
-        entry.set_overrides(specs).await.unwrap();
-        let refused = entry.set_overrides(vec![block("a"), block("b")]).await;
+        entry.operator_state().set_overrides(specs).await.unwrap();
+        let refused = entry
+            .operator_state()
+            .set_overrides(vec![block("a"), block("b")])
+            .await;
         assert_eq!(refused.unwrap_err(), OverrideError::Full);
         let last = set(&entry, block("a")).await;
         set(&entry, lasting(block("a"), HOUR)).await;
-        entry.remove_override(last.id).await.unwrap();
+        entry
+            .operator_state()
+            .remove_override(last.id)
+            .await
+            .unwrap();
         set(&entry, block("b")).await;
         assert_eq!(join(rig, 2).await.unwrap().len(), MAX_OVERRIDES);
     });

@@ -328,7 +328,7 @@ fn a_starved_host_marks_its_responses_and_declares_nobody_down() {
             rig.node(Seat(1)).unwrap(),
             rig.value_at(Seat(1), "user", 0).unwrap(),
         );
-        let mut views = node.view_changes();
+        let mut views = node.control().changes();
         drop(views.borrow_and_update());
         for _ in 0..40 {
             ask(&node, &[("user", &user)], 1).await;

@@ -47,6 +47,7 @@ async fn pause(rig: &Rig, limit: &str, value: &str, seconds: u32) -> Result<u64,
     let left = rig
         .node(ENTRY)
         .unwrap()
+        .actions()
         .pause(key, (seconds * SECOND).into())
         .await;
     left.map(Nanos::ceil_seconds)
@@ -115,7 +116,7 @@ fn a_pause_outlasts_a_crash_a_handoff_and_a_restart_until_a_reset() {
         assert_paused(rig, "leaky", &value, until).await;
 
         let entry = rig.node(ENTRY).unwrap();
-        entry.reset(key, rule).await.unwrap();
+        entry.actions().reset(key, rule).await.unwrap();
         assert!(ask(&entry, &[("leaky", &value)], 1).await.is_allowed());
         assert_eq!(pause(rig, "leaky", &value, 60).await, Ok(60));
         let until = rig.network().now() + 60 * SECOND;
@@ -151,10 +152,16 @@ fn a_withdrawn_turn_returns_all_but_its_place_in_the_queue() {
         let values = [("leaky", "a"), ("sliding", "a"), ("permit", "a")];
         let decided_at = entry.now();
         let mut decision = acquire(&entry, &values).await;
-        entry.confirm_turn(decided_at, &mut decision).await;
+        entry
+            .actions()
+            .confirm_turn(decided_at, &mut decision)
+            .await;
         assert!(decision.is_allowed());
         pause(rig, "sliding", "a", 10).await.unwrap();
-        entry.confirm_turn(decided_at, &mut decision).await;
+        entry
+            .actions()
+            .confirm_turn(decided_at, &mut decision)
+            .await;
         assert_eq!(
             decision.headline().unwrap().refusal_cause(),
             Some(RefusalCause::Paused)

@@ -122,7 +122,8 @@ impl Cluster {
 
     async fn act(&self, receipt: &Receipt, action: Action) -> Result<(), ActionError> {
         let node = self.entry();
-        node.act(node.now(), receipt.clone(), action)
+        node.actions()
+            .act(node.now(), receipt.clone(), action)
             .await
             .map(drop)
     }
@@ -138,7 +139,7 @@ impl Cluster {
 
     async fn reset(&self, limit: &str, key: usize) {
         let (key, rule) = self.0.counter(limit, &key.to_string()).unwrap();
-        self.entry().reset(key, rule).await.unwrap();
+        self.entry().actions().reset(key, rule).await.unwrap();
     }
 
     async fn used(&self, limit: &str, key: usize) -> u64 {
@@ -554,7 +555,12 @@ fn a_restore_delays_a_refund_without_a_receipt_and_refuses_a_reset() {
         let refunded = refund(&cluster.entry(), &[("hour", "0")], 2).await.unwrap();
         assert_eq!(refunded[0].now, None, "the refund is pending");
         let (key, rule) = cluster.0.counter("hour", "0").unwrap();
-        cluster.entry().reset(key, rule).await.unwrap_err();
+        cluster
+            .entry()
+            .actions()
+            .reset(key, rule)
+            .await
+            .unwrap_err();
         // A short window is not saved, so its reset need not wait.
         cluster.reset("short", 0).await;
         seconds(25).await;

@@ -191,7 +191,7 @@ fn a_refund_waits_for_a_throttled_owner_only_if_its_caller_can() {
         for caller_timeout in [CallerTimeout::Short, CallerTimeout::Patient] {
             let mut receipt = receipt(entry, &check(entry, &limited.key).await);
             receipt.terms.caller_timeout = caller_timeout;
-            let refund = entry.act(entry.now(), receipt, Action::Refund);
+            let refund = entry.actions().act(entry.now(), receipt, Action::Refund);
             let response = limited.during_a_stop(timeout(USUAL_DEADLINE, refund)).await;
             assert_eq!(response.is_ok(), caller_timeout == CallerTimeout::Short);
             sleep(3 * DETECTION).await;

@@ -211,6 +211,7 @@ fn a_reset_includes_what_its_node_owes() {
         let key = Key::new(rig).await;
         let decision = key.on_credit(7).await;
         key.entry()
+            .actions()
             .reset(decision.limits[0].key, decision.limits[0].rule)
             .await
             .unwrap();
@@ -251,7 +252,11 @@ fn an_override_applies_at_once() {
         key.on_credit(1).await;
         for (units, is_allowed) in [(600, false), (60_000, true)] {
             let spec = OverrideSpec::limit("user", TierNumber::Units(units));
-            key.entry().set_overrides(vec![spec]).await.unwrap();
+            key.entry()
+                .operator_state()
+                .set_overrides(vec![spec])
+                .await
+                .unwrap();
             assert_eq!(key.check(1).await.is_allowed(), is_allowed);
             key.used().await;
         }

@@ -40,7 +40,9 @@ async fn ask(node: &Arc<Node>, user: &str, cost: u64) -> (Decision, Receipt) {
 }
 
 async fn act(node: &Arc<Node>, receipt: &Receipt, action: Action) -> ActionResult {
-    node.act(node.now(), receipt.clone(), action).await
+    node.actions()
+        .act(node.now(), receipt.clone(), action)
+        .await
 }
 
 fn settling(cost: u64) -> Action {
@@ -65,13 +67,16 @@ async fn a_withdrawal_that_cannot_be_delivered_is_logged_and_counted() {
     let (first, _) = ask(node, "a", 30).await;
     let (second, receipt) = ask(node, "a", 20).await;
     let _full = node.adjuster.backlog.reserve(MAX_WAITING).unwrap();
-    node.withdraw(node.now(), &first).await;
+    node.actions().withdraw(node.now(), &first).await;
     assert_eq!(cluster.used(0, "user", "a"), 20, "it needed no queue");
     node.local.store.close(&SlotSet::all());
-    node.withdraw(node.now(), &second).await;
+    node.actions().withdraw(node.now(), &second).await;
     assert_eq!(log_lines(&["WARN", "a charge stays"]).len(), 1);
     assert_eq!(node.report().lost_adjustments, 1);
-    let refused = node.act(node.now(), receipt, Action::Refund).await;
+    let refused = node
+        .actions()
+        .act(node.now(), receipt, Action::Refund)
+        .await;
     assert_eq!(refused, Err(ActionError::Unreachable));
     assert_eq!(node.report().lost_adjustments, 2);
 }
@@ -111,7 +116,9 @@ async fn refund_and_settle_apply_once_through_any_node() {
     }
     assert!(!ask(entry, &user, 1).await.0.is_allowed());
     let request = request(&user, 50, Call::Refund);
-    let refunded = Arc::clone(other).refund(other.now(), &request).unwrap();
+    let refunded = Arc::clone(other.actions())
+        .refund(other.now(), &request)
+        .unwrap();
     assert_eq!(used_in(&refunded.await), 60);
     assert_eq!(cluster.used(1, "user", &user), 60);
 }
@@ -131,7 +138,10 @@ async fn a_fallback_charge_is_refunded_at_the_owner_once_reported() {
     })
     .await;
     // The report has waited for the end of the pause.
-    let done = entry.act(entry.now(), bought, Action::Refund).await;
+    let done = entry
+        .actions()
+        .act(entry.now(), bought, Action::Refund)
+        .await;
     assert_eq!(used_in(&done), 0);
     assert_eq!(cluster.used(0, "user", &user), 0);
 }
@@ -221,7 +231,7 @@ async fn reported_failures_start_a_ban_and_a_reset_lifts_it_everywhere() {
     let limit = &cluster.limit(0, "user");
     let key = key_of(limit, "user", &user);
     let rule = *limit.representative_rule().unwrap();
-    cluster.nodes[2].reset(key, rule).await.unwrap();
+    cluster.nodes[2].actions().reset(key, rule).await.unwrap();
     // The reset applies at once on its entry node, and elsewhere when the cached refusal expires.
     let (decision, _) = ask(&cluster.nodes[2], &user, 1).await;
     assert_eq!(decision.limits[0].verdict.used, 1, "{decision:?}");
@@ -412,7 +422,9 @@ async fn a_check_does_not_wait_for_a_probe_that_has_ended() {
         assert_eq!(ask(entry, &user, 1).await.0.is_allowed(), admitted);
     }
     let refund = request(&user, 2, Call::Refund);
-    let refunded = Arc::clone(owner).refund(owner.now(), &refund).unwrap();
+    let refunded = Arc::clone(owner.actions())
+        .refund(owner.now(), &refund)
+        .unwrap();
     assert_eq!(used_in(&refunded.await), 0);
     // The entry node learns of the refund from its first check after the cached refusal expires.
     let known_until = entry.now().saturating_add(Nanos::from_millis(1_000));

@@ -1,6 +1,6 @@
 //! Tests of handoff, reports of fallback counts, switches and the negative cache.
 
-use tollgate_cluster::Switch;
+use tollgate_cluster::{Switch, report::Switches};
 use tollgate_limit::{DecidedBy, Fallback, SlotSet};
 use tollgate_wire::replica::Order;
 
@@ -130,17 +130,14 @@ async fn switches_apply_on_every_node_within_a_second() {
     let cluster = Cluster::start(3, vec![limit("user", 1, Fallback::Deny)]).await;
     let user = cluster.owned_by(1, "user", 0);
     assert!(cluster.check(0, &[("user", &user)]).await.is_allowed());
-    cluster.nodes[2].set_switch(Switch::Kill, true);
-    let all = |switch, on| {
-        cluster
-            .nodes
-            .iter()
-            .all(|node| node.is_switched(switch) == on)
+    cluster.nodes[2]
+        .operator_state()
+        .set_switch(Switch::Kill, true);
+    let all = |kill, shadow| {
+        let mut nodes = cluster.nodes.iter();
+        nodes.all(|node| node.operator_state().switches() == Switches { kill, shadow })
     };
-    await_that("the kill switch is on everywhere", || {
-        all(Switch::Kill, true)
-    })
-    .await;
+    await_that("the kill switch is on everywhere", || all(true, false)).await;
     for node in 0..3 {
         for _ in 0..3 {
             let decision = cluster.check(node, &[("user", &user)]).await;
@@ -150,12 +147,13 @@ async fn switches_apply_on_every_node_within_a_second() {
         }
     }
     assert_eq!(cluster.used(1, "user", &user), 1, "nothing is counted");
-    cluster.nodes[0].set_switch(Switch::Kill, false);
-    cluster.nodes[1].set_switch(Switch::Shadow, true);
-    await_that("the switches are changed everywhere", || {
-        all(Switch::Kill, false) && all(Switch::Shadow, true)
-    })
-    .await;
+    cluster.nodes[0]
+        .operator_state()
+        .set_switch(Switch::Kill, false);
+    cluster.nodes[1]
+        .operator_state()
+        .set_switch(Switch::Shadow, true);
+    await_that("the switches are changed everywhere", || all(false, true)).await;
     for node in 0..3 {
         let decision = cluster.check(node, &[("user", &user)]).await;
         assert!(decision.is_allowed(), "nothing is denied");

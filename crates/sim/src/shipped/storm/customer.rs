@@ -230,7 +230,7 @@ impl Customer {
             false => Action::Refund,
         };
         let asked = self.rig.network().now();
-        let result = node.act(node.now(), receipt, action).await;
+        let result = node.actions().act(node.now(), receipt, action).await;
         let is_applied = result.is_ok_and(|limits| limits.iter().all(|it| it.now.is_some()));
         self.ledger.admitted -= 1;
         self.ledger.refunds += 1;
@@ -247,7 +247,7 @@ impl Customer {
         let (Some((_, node)), Some((key, rule))) = (self.any_entry(), counter) else {
             return;
         };
-        match node.reset(key, rule).await {
+        match node.actions().reset(key, rule).await {
             Ok(()) => {
                 let before = std::mem::take(&mut self.ledger).most();
                 self.most_before_reset = self.most_before_reset.max(before);

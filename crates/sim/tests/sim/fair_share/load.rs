@@ -262,6 +262,7 @@ async fn check(
         let receipt = receipt(&entry, &decision);
         sleep(SETTLE_AFTER).await;
         other
+            .actions()
             .act(other.now(), receipt, settling(call.actual))
             .await
             .unwrap();

@@ -79,7 +79,7 @@ fn a_node_that_has_become_active_sees_the_next_change_soon() {
         }
         it.settle().await;
         let node = it.rig.start(Seat(25)).unwrap();
-        let mut views = node.view_changes();
+        let mut views = node.control().changes();
         views.wait_for(|_| node.is_active()).await.unwrap();
         let next_view = timeout(50 * TICK, views.changed());
         tokio::join!(next_view, it.rig.leave(OWNER)).0.is_ok()

@@ -187,7 +187,7 @@ fn a_standby_marks_for_an_owner_that_responds_late() {
 fn a_new_owner_marks_while_the_previous_one_is_stalled() {
     with_process(1, async |rig, process| {
         let newcomer = rig.start(Seat(4)).unwrap();
-        let mut views = newcomer.view_changes();
+        let mut views = newcomer.control().changes();
         views.wait_for(|view| view.own.is_some()).await.unwrap();
         let checking = async {
             sleep(SECOND / 2).await;
