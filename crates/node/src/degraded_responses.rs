@@ -38,7 +38,7 @@ pub(crate) struct Degradation {
     is_cut_off: AtomicBool,
     /// The deadline of each of [`TIMED_CAUSES`].
     marked_until: [AtomicU64; TIMED_CAUSES.len()],
-    pub(crate) counts: CauseCounts,
+    counts: CauseCounts,
     /// The slots that have lost all copies of their counters.
     pub(crate) lost: Arc<LostSlots>,
     pub(crate) tokens: Arc<TokenFlags>,
@@ -125,6 +125,17 @@ impl Degradation {
         {
             self.counts.increment(now, cause);
         }
+    }
+
+    /// The causes that have marked a response in the last minute.
+    pub(crate) fn recent_causes(&self, now: Nanos) -> impl Iterator<Item = Cause> {
+        let causes = Cause::ALL.iter().copied();
+        causes.filter(move |cause| self.counts.is_recent(now, *cause))
+    }
+
+    /// How many decisions each cause has marked.
+    pub(crate) fn totals(&self) -> impl Iterator<Item = (Cause, u64)> {
+        Cause::ALL.iter().map(|cause| (*cause, self.counts.total(*cause)))
     }
 
     pub(crate) fn is_former_member_down(&self) -> bool {

@@ -2,18 +2,18 @@
 //! [`Node::actions`], [`Node::direct_counters`], [`Node::operator_state`] and [`Node::control`].
 //!
 //! The submodules start it (`start`), run its background tasks (`router`, `maintenance`, `monitor`, `voters`,
-//! `settled_cluster`, `detour`), report its state (`report`, `findings`) and that of all members (`inspection`), and stop
+//! `settled_cluster`, `relay`), report its state (`report`, `findings`) and that of all members (`inspection`), and stop
 //! it (`leave`).
 
 mod closed_keys;
 mod degradation;
-mod detour;
 mod findings;
 mod forget_member;
 mod inspection;
 mod leave;
 mod maintenance;
 mod monitor;
+mod relay;
 mod report;
 mod router;
 mod schedule;
@@ -31,7 +31,7 @@ use std::{
     },
 };
 
-use tollgate_telemetry::{limit_worths, Traffic};
+use tollgate_telemetry::{MemoryWatch, Traffic, limit_worths};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 use tollgate_cluster::report::{HotReport, PersistenceReport, TimeoutAdvice};
 use tollgate_limit::{
@@ -76,7 +76,7 @@ pub struct Node {
     clock: TokioClock,
     /// The handle of the membership task.
     control: Control,
-    pub(crate) transport: Arc<Transport>,
+    transport: Arc<Transport>,
     pub(crate) routes: Arc<RouteTable>,
     /// The counters that this node owns or replicates.
     pub(crate) local: Arc<LocalNode>,
@@ -96,7 +96,9 @@ pub struct Node {
     replication: Arc<ReplicationDriver>,
     persister: Option<Persister>,
     clients: Mutex<mpsc::Receiver<AuthorizedStream>>,
-    pub(crate) traffic: Arc<Traffic>,
+    traffic: Arc<Traffic>,
+    /// Warns when the store is nearly full.
+    memory: parking_lot::Mutex<MemoryWatch>,
     /// Limits the operator queries to all members that are in progress.
     inspection_permits: Semaphore,
     /// Set by [`refresh_placements`](Self::refresh_placements), until the link monitor has seen it.

@@ -21,7 +21,8 @@ use std::sync::{
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tollgate_cluster::{
-    Author, StateChange, StateMap, Switch, SwitchBoard, report::{self, OverridesReport},
+    Author, StateChange, StateMap, Switch, SwitchBoard,
+    report::{self, OverridesReport},
 };
 use tollgate_limit::{Attributes, Limit, NodeId, Override, OverrideId, OverrideIndex, Policy};
 use tollgate_wire::{
@@ -33,6 +34,7 @@ use tracing::{info, warn};
 use self::{expiry_clock::ExpiryClock, pull::PullQueue, reindex::Reindexing, saver::DiskStatus};
 use crate::{
     clock::{Clock as _, TokioClock},
+    owner::LocalNode,
     routes::RouteTable,
     status::StatusBoard,
     watch,
@@ -71,16 +73,28 @@ pub struct OperatorState {
 }
 
 #[derive(Debug)]
-pub(crate) struct Context {
-    pub(crate) node: NodeId,
-    pub(crate) boot: BootId,
-    pub(crate) clock: TokioClock,
-    pub(crate) routes: Arc<RouteTable>,
-    pub(crate) statuses: Arc<StatusBoard>,
+struct Context {
+    node: NodeId,
+    boot: BootId,
+    clock: TokioClock,
+    routes: Arc<RouteTable>,
+    statuses: Arc<StatusBoard>,
 }
 
 impl OperatorState {
-    pub(crate) fn new(index: OverrideIndex, context: Context) -> Self {
+    pub(crate) fn new(
+        index: OverrideIndex,
+        local: &LocalNode,
+        routes: Arc<RouteTable>,
+        statuses: Arc<StatusBoard>,
+    ) -> Self {
+        let context = Context {
+            node: local.node.clone(),
+            boot: local.boot,
+            clock: local.clock.clone(),
+            routes,
+            statuses,
+        };
         Self {
             map: Mutex::default(),
             index: RwLock::new(index),
@@ -114,15 +128,27 @@ impl OperatorState {
     }
 
     /// The override that sets a limit's number for these attributes. [`Limit::rule_under`] gives the resulting rule.
-    pub fn override_for(&self, limit: &Limit, attributes: &Attributes<'_>) -> Option<Arc<Override>> {
+    pub fn override_for(
+        &self,
+        limit: &Limit,
+        attributes: &Attributes<'_>,
+    ) -> Option<Arc<Override>> {
         let index = self.index_if_nonempty()?;
-        index.find_override(limit, attributes, self.unix_ms()).cloned()
+        index
+            .find_override(limit, attributes, self.unix_ms())
+            .cloned()
     }
 
     /// The block that refuses checks of a policy with these attributes.
-    pub fn block_for(&self, policy: (&str, &Policy), attributes: &Attributes<'_>) -> Option<Arc<Override>> {
+    pub fn block_for(
+        &self,
+        policy: (&str, &Policy),
+        attributes: &Attributes<'_>,
+    ) -> Option<Arc<Override>> {
         let (unix_ms, node) = (self.unix_ms(), &self.context.node);
-        let block = self.index_if_nonempty()?.block_check(policy, attributes, unix_ms, node)?;
+        let block = self
+            .index_if_nonempty()?
+            .block_check(policy, attributes, unix_ms, node)?;
         let id = block.override_id()?;
         let previous = OverrideId::new(id.number().saturating_sub(1));
         let next = self.list_overrides(Some(previous), 1).ok()?.pop();

@@ -31,8 +31,6 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use parking_lot::Mutex;
-use tollgate_telemetry::MemoryWatch;
 use tollgate_cluster::{
     Adjustment, Cause, Handoff, ProvisionalCharges, SlotState, SlotStates, StallWatch,
     report::{Counters, ReplicaReport},
@@ -62,7 +60,6 @@ use crate::{
     gossip::Control,
     link::RequestGroup,
     routes::{RouteTable, Routes, Target},
-    
     view::View,
 };
 
@@ -102,8 +99,6 @@ pub(crate) struct LocalNode {
     pub(crate) degradation: Degradation,
     pub(crate) outages: Outages,
     pub(crate) metrics: Counters,
-    /// Warns when the store is nearly full.
-    pub(crate) memory: Mutex<MemoryWatch>,
     /// The keys with recent provisional charges: see [`try_decide`](Self::try_decide).
     provisional: ProvisionalCharges,
 }
@@ -148,7 +143,6 @@ impl LocalNode {
             degradation,
             outages: Outages::default(),
             metrics: Counters::default(),
-            memory: Mutex::default(),
             provisional: ProvisionalCharges::new(),
         }
     }
@@ -440,17 +434,12 @@ impl LocalNode {
         let (incoming_slots, outgoing_slots) = self.handoff.moving_slots();
         let incoming_slots =
             incoming_slots + self.handoff.read_tokens(TokenDriver::slots_in_roll_call);
-        let totals = &self.replicator.totals;
         ReplicaReport {
             incoming_slots,
             outgoing_slots,
             is_warm: self.handoff.is_warm(),
-            sent: totals.sent.load(Ordering::Relaxed),
-            handed_over_slots: totals.handed_off_slots.load(Ordering::Relaxed),
-            taken_in: totals.merged.load(Ordering::Relaxed),
-            reconciled: totals.merged_from_reports.load(Ordering::Relaxed),
-            lost: totals.rejected.load(Ordering::Relaxed),
             unreported_slots: self.unreported.pending_slot_count(),
+            ..self.replicator.report()
         }
     }
 }

@@ -41,10 +41,12 @@ const MAX_NON_MEMBERS: usize = 64;
 pub(crate) struct StatusBoard {
     own: Mutex<MemberStatus>,
     peers: Mutex<BTreeMap<NodeId, MemberStatus>>,
-    pub(crate) voters_to_forget: ForgetQueue,
+    /// Newly forgotten voters wait here until this node next checks whether it has a majority. The queue is bounded, and
+    /// drops the excess.
+    voters_to_forget: Mutex<Vec<NodeId>>,
     losses: Arc<LostSlots>,
     pub(crate) absences: Absences,
-    pub(crate) down: Mutex<DownMembers>,
+    down: Mutex<DownMembers>,
     /// A hash of the operators' run-time changes that this node holds: overrides, blocks and switches. It is sent to
     /// the peers along with the status.
     state_digest: AtomicU64,
@@ -58,7 +60,7 @@ impl StatusBoard {
         Self {
             own: Mutex::new(own),
             peers: Mutex::default(),
-            voters_to_forget: ForgetQueue::default(),
+            voters_to_forget: Mutex::default(),
             losses,
             absences: Absences::default(),
             down: Mutex::default(),
@@ -131,6 +133,32 @@ impl StatusBoard {
         has_lost
     }
 
+    /// A copy of the members that went down without leaving.
+    pub(crate) fn down_members(&self) -> DownMembers {
+        self.down.lock().clone()
+    }
+
+    /// Takes over a peer's list if it is longer, so that the list outlasts a rolling restart.
+    pub(crate) fn adopt_down_members(&self, now: Nanos, mut theirs: DownMembers, view: &View) {
+        let mut own = self.down.lock();
+        theirs.update(now, &view.active_ids());
+        if theirs.ages(now).count() > own.ages(now).count() {
+            *own = theirs;
+        }
+    }
+
+    /// Stops listing these nodes as down, and queues them for [`take_forgotten`](Self::take_forgotten).
+    pub(crate) fn forget(&self, voters: Vec<NodeId>) {
+        self.down.lock().forget(&voters);
+        let mut queue = self.voters_to_forget.lock();
+        queue.extend(voters);
+        queue.truncate(MemberStatus::MAX_VOTERS);
+    }
+
+    pub(crate) fn take_forgotten(&self) -> Vec<NodeId> {
+        std::mem::take(&mut *self.voters_to_forget.lock())
+    }
+
     /// Whether a change of the view brings back a process that was absent.
     pub(crate) fn has_member_returned(&self, now: Nanos, before: &View, after: &View) -> bool {
         let mut added = after
@@ -161,9 +189,7 @@ impl StatusBoard {
             .merge(now, std::mem::take(&mut status.losses), view);
         self.absences
             .record(now, std::mem::take(&mut status.absences));
-        self.down.lock().forget(&status.forgotten);
-        self.voters_to_forget
-            .push(std::mem::take(&mut status.forgotten));
+        self.forget(std::mem::take(&mut status.forgotten));
         // The caller has passed the joining members to gossip. Storing them for every peer would only take memory.
         status.joining = Vec::new();
         let mut peers = self.peers.lock();
@@ -202,22 +228,5 @@ impl StatusBoard {
             .filter(|member| self.read(member, is_mismatch) == Some(true))
             .map(|member| member.node.clone())
             .collect()
-    }
-}
-
-/// Newly forgotten voters wait here until this node next checks whether it has a majority. The queue is bounded, and
-/// drops the excess.
-#[derive(Debug, Default)]
-pub(crate) struct ForgetQueue(Mutex<Vec<NodeId>>);
-
-impl ForgetQueue {
-    pub(crate) fn push(&self, voters: Vec<NodeId>) {
-        let mut queue = self.0.lock();
-        queue.extend(voters);
-        queue.truncate(MemberStatus::MAX_VOTERS);
-    }
-
-    pub(crate) fn take(&self) -> Vec<NodeId> {
-        std::mem::take(&mut *self.0.lock())
     }
 }

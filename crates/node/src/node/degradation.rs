@@ -18,8 +18,7 @@ impl Node {
     #[must_use]
     pub fn degraded_causes(&self) -> BTreeSet<Cause> {
         let (degradation, now) = (&self.local.degradation, self.now());
-        let is_recent = |cause: &Cause| degradation.counts.is_recent(now, *cause);
-        let mut causes = BTreeSet::from_iter(Cause::ALL.iter().copied().filter(is_recent));
+        let mut causes = BTreeSet::from_iter(degradation.recent_causes(now));
         causes.extend(degradation.causes_of_node(now));
         causes.extend(
             self.local

@@ -24,7 +24,7 @@ impl Node {
             findings.extend(texts.into_iter().map(|text| kind.finding(text)));
         };
         add(WarningKind::Node, status.connectivity_warnings());
-        let evictions = self.local.memory.lock().limit_warnings(now);
+        let evictions = self.memory.lock().limit_warnings(now);
         add(WarningKind::Evictions, evictions);
         add(WarningKind::Overrides, status.overrides.warnings());
         if let Some(mut persistence) = status.persistence {
@@ -57,11 +57,7 @@ impl Node {
     fn quota_memory(&self) -> Option<Finding> {
         let lasting_bytes = self.local.store.lasting_bytes() as u64;
         let max_bytes = self.config.max_memory_bytes;
-        let text = self
-            .local
-            .memory
-            .lock()
-            .quota_advice(lasting_bytes, max_bytes)?;
+        let text = self.memory.lock().quota_advice(lasting_bytes, max_bytes)?;
         Some(WarningKind::QuotaMemory.finding(text))
     }
 

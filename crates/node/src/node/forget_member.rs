@@ -49,8 +49,7 @@ impl Node {
         let mut status = self.statuses.base_status();
         status.forgotten.push(id.clone());
         routes.announce_status(&status);
-        self.statuses.down.lock().forget(&status.forgotten);
-        self.statuses.voters_to_forget.push(status.forgotten);
+        self.statuses.forget(status.forgotten);
         self.local.activity.wake();
         Ok(())
     }
@@ -68,7 +67,7 @@ impl Node {
     /// The members that went down without leaving.
     #[must_use]
     pub fn down_members(&self) -> DownMembers {
-        self.statuses.down.lock().clone()
+        self.statuses.down_members()
     }
 
     /// Whether the peers remember a lost member, which may have gone down before this node started.
@@ -78,12 +77,9 @@ impl Node {
     }
 
     /// Takes over a peer's list if it is longer, so that the list outlasts a rolling restart.
-    pub fn adopt_down_members(&self, mut theirs: DownMembers) {
-        let (mut own, now) = (self.statuses.down.lock(), self.now());
-        theirs.update(now, &self.view().active_ids());
-        if theirs.ages(now).count() > own.ages(now).count() {
-            *own = theirs;
-        }
+    pub fn adopt_down_members(&self, theirs: DownMembers) {
+        self.statuses
+            .adopt_down_members(self.now(), theirs, &self.view());
     }
 
     /// The voters whose absence leaves this node or another member in a minority.

@@ -231,7 +231,7 @@ impl Node {
     pub async fn save(&self) {
         // Evictions are logged once a minute, and no later line would report the last ones.
         let stats = self.local.store.stats();
-        self.local.memory.lock().log_evictions(&stats);
+        self.memory.lock().log_evictions(&stats);
         if let Some(persister) = &self.persister {
             let save_counters = persister.close(&self.fallback);
             let save_overrides = self.operator_state.wait_until_saved();

@@ -82,37 +82,32 @@ impl Maintenance {
         self.slack.handle_delay(now, lateness);
         if lateness >= OVERLOAD_DELAY {
             self.recovered_at = now.saturating_add(RECOVERED_AFTER);
-            self.schedule.is_idle = false;
+            self.schedule.end_idle();
         }
         // A larger cluster finds a partition by its routine pings, so a tick there does not skip a full run.
-        self.schedule.is_idle &=
-            node.routes.load().view.members.len() <= MAX_PEERS_WATCHED_BY_PROBES;
+        if node.routes.load().view.members.len() > MAX_PEERS_WATCHED_BY_PROBES {
+            self.schedule.end_idle();
+        }
         // This reads a file, which would be most of the work of a punctual tick.
-        if !self.schedule.is_idle || self.schedule.is_full_run_due(now) {
+        if !self.schedule.is_idle_tick(now) {
             node.local.detect_throttling(now, &node.routes);
         }
-        self.stalls.heartbeat(node, now);
+        let awaits_view = self.stalls.heartbeat(node, now);
         let mut next_send = self.send_counters(node, now);
         // A pong does not wake this task.
-        if self.stalls.rules.awaits_view() {
+        if awaits_view {
             next_send = Some(now);
         }
 
-        self.schedule.is_idle &= next_send != Some(now);
+        if next_send == Some(now) {
+            self.schedule.end_idle();
+        }
         if self.schedule.is_full_run_due(now) {
             let has_link_work = self.check_links(node, now);
-            let elapsed = now.saturating_sub(self.schedule.last_full_run);
+            let elapsed = self.schedule.handle_full_run(now, has_link_work);
             self.do_housekeeping(node, now, elapsed);
-            self.schedule.last_full_run = now;
-            self.schedule.is_idle = !has_link_work && self.schedule.was_woken_by_timer(now);
         }
-        self.schedule.has_peers = node.local.degradation.tokens.has_peers();
-        if self.schedule.is_busy(now) {
-            node.local
-                .activity
-                .expect_timed_run(self.schedule.quiet_checks());
-        }
-        self.schedule.next_window(now, next_send)
+        self.schedule.plan(&node.local, now, next_send)
     }
 
     /// Sends changed counters to their replicas. Returns the time of the next send, if that is known.
@@ -175,11 +170,7 @@ impl Maintenance {
 
     /// Publishes the slack and checks the links to all peers. Returns whether a link needs another check soon.
     fn check_links(&mut self, node: &Node, now: Nanos) -> bool {
-        let round_trip = self.link_monitor.typical_round_trip;
-        self.slack.handle_delay(now, round_trip);
-        let slack = self.slack.slack(now);
-        node.local.activity.set_slack(slack);
-        let mut has_link_work = self.link_monitor.check_links(node, now, slack);
+        let mut has_link_work = self.link_monitor.check_links(node, now, &mut self.slack);
         if now >= self.recovered_at {
             for link in node.routes.load().links() {
                 has_link_work |= link.ping_if_request_expired(now);
@@ -256,7 +247,7 @@ fn is_memory_usage_high(node: &Node) -> bool {
 
 fn update_memory_warning(node: &Node, now: Nanos) {
     let (stats, view) = (node.local.store.stats(), node.view());
-    let mut memory = node.local.memory.lock();
+    let mut memory = node.memory.lock();
     memory.observe_store(now, &node.local.store, &stats, || node.limit_memory());
     memory.observe(now, &stats);
     if let Some(own_index) = view.own {

@@ -13,15 +13,18 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use rand::{SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
-use tollgate_cluster::{Cause, PING_INTERVAL};
+use rand::{
+    SeedableRng as _,
+    rngs::StdRng,
+    seq::{IteratorRandom as _, SliceRandom as _},
+};
+use tollgate_cluster::{Cause, PING_INTERVAL, TimeoutSlack};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::{Identity, Phase};
 use tracing::warn;
 
 use super::{
     Node,
-    detour::DetourStarter,
     voters::{Reachability, Voters},
 };
 use crate::{
@@ -35,7 +38,7 @@ use crate::{
     view::View,
 };
 
-pub(super) const OVERDUE_AFTER: Nanos = Nanos::from_millis(250);
+const OVERDUE_AFTER: Nanos = Nanos::from_millis(250);
 const UNREACHABLE_AFTER: Nanos = Nanos::from_millis(750);
 /// How long a round-trip sample reflects the current load.
 const SAMPLE_LIFETIME: Nanos = Nanos::from_millis(1_500);
@@ -43,7 +46,7 @@ const SAMPLE_LIFETIME: Nanos = Nanos::from_millis(1_500);
 #[derive(Debug)]
 pub(super) struct Monitor {
     /// A typical recent round trip. It rises when packets queue in this node's sockets, a sign of overload.
-    pub(super) typical_round_trip: Nanos,
+    typical_round_trip: Nanos,
     /// Determines whether this node can reach a majority of the cluster.
     voters: Voters,
     pinger: Pinger,
@@ -54,13 +57,13 @@ pub(super) struct Monitor {
 }
 
 /// One peer, as a call of [`Monitor::check_links`] finds it.
-pub(super) struct Peer<'a> {
-    pub(super) member: &'a Identity,
-    pub(super) link: &'a Link,
+struct Peer<'a> {
+    member: &'a Identity,
+    link: &'a Link,
     health: Health,
     /// How long a reply has been awaited, beyond the time that distance and this node's slack explain.
     lateness: Nanos,
-    pub(super) has_detour: bool,
+    has_detour: bool,
 }
 
 impl<'a> Peer<'a> {
@@ -82,7 +85,7 @@ impl<'a> Peer<'a> {
         }
     }
 
-    pub(super) fn is_overdue(&self) -> bool {
+    fn is_overdue(&self) -> bool {
         self.lateness >= OVERDUE_AFTER
     }
 
@@ -103,8 +106,16 @@ impl Monitor {
         }
     }
 
-    /// Examines all links once. Returns whether a link needs another check soon.
-    pub(super) fn check_links(&mut self, node: &Node, now: Nanos, slack: Nanos) -> bool {
+    /// Updates and publishes the slack, and examines all links once. Returns whether a link needs another check soon.
+    pub(super) fn check_links(
+        &mut self,
+        node: &Node,
+        now: Nanos,
+        slack: &mut TimeoutSlack,
+    ) -> bool {
+        slack.handle_delay(now, self.typical_round_trip);
+        let slack = slack.slack(now);
+        node.local.activity.set_slack(slack);
         let (routes, socket) = (node.routes.load(), &node.transport.socket);
         socket.expire(now);
         let congestion = measure_congestion(&routes, now);
@@ -155,6 +166,40 @@ impl Monitor {
     }
 }
 
+/// With this much slack, overload is the likely cause of silence. Detours would add load, so none is started.
+const OVERLOADED_SLACK: Nanos = Nanos::from_millis(1_000);
+
+#[derive(Debug, Default)]
+struct DetourStarter {
+    next_at: Nanos,
+}
+
+impl DetourStarter {
+    /// Gives each peer whose reply is overdue a detour through a random healthy peer, at most once per
+    /// [`OVERDUE_AFTER`]. `slack` is the time by which overload has extended this node's timeouts.
+    fn start(
+        &mut self,
+        socket: &DetourSocket,
+        now: Nanos,
+        slack: Nanos,
+        peers: &[Peer<'_>],
+        random: &mut StdRng,
+    ) {
+        if slack >= OVERLOADED_SLACK || now < self.next_at {
+            return;
+        }
+        for peer in peers.iter().filter(|peer| peer.is_overdue()) {
+            let relays = peers
+                .iter()
+                .filter(|it| it.link.is_usable() && !it.is_overdue() && !it.has_detour);
+            if let Some(tunnel) = relays.choose(random).and_then(|relay| relay.link.tunnel()) {
+                socket.start_detour(now, peer.member.address(), tunnel);
+                self.next_at = now.saturating_add(OVERDUE_AFTER);
+            }
+        }
+    }
+}
+
 fn measure_congestion(routes: &Routes, now: Nanos) -> Congestion {
     let mut congestion = Congestion {
         peers: Some(routes.view.members.len()),
@@ -181,9 +226,23 @@ fn typical_round_trip(now: Nanos, peers: &[Peer<'_>]) -> Nanos {
 
 /// Lets gossip consult the links before it declares a member down.
 pub(super) struct LinkEvidence {
-    pub(super) routes: Arc<RouteTable>,
-    pub(super) activity: Arc<Activity>,
-    pub(super) clock: TokioClock,
+    routes: Arc<RouteTable>,
+    activity: Arc<Activity>,
+    clock: TokioClock,
+}
+
+impl LinkEvidence {
+    pub(super) fn new(
+        routes: &Arc<RouteTable>,
+        activity: &Arc<Activity>,
+        clock: &TokioClock,
+    ) -> Self {
+        Self {
+            routes: Arc::clone(routes),
+            activity: Arc::clone(activity),
+            clock: clock.clone(),
+        }
+    }
 }
 
 impl LastHeard for LinkEvidence {

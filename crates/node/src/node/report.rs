@@ -2,24 +2,14 @@
 
 use std::{collections::BTreeMap, iter, sync::atomic::Ordering, time::Duration};
 
-use tollgate_telemetry::{limit_worth, memory_by_name};
-use tollgate_cluster::{
-    Cause,
-    report::{LimitReport, LinkReport, MemberReport, NodeReport, StatusReport},
-};
+use tollgate_cluster::report::{LimitReport, LinkReport, MemberReport, NodeReport, StatusReport};
 use tollgate_limit::{KeySpace, Limit, LimitWorth, Nanos};
 use tollgate_store::{LimitMemory, StoreStats};
+use tollgate_telemetry::{limit_worth, memory_by_name};
 use tollgate_wire::identity::Identity;
 
 use super::Node;
-use crate::{
-    gossip::list,
-    link::Link,
-    persistence::Persister,
-    routes::Routes,
-    
-    view::View,
-};
+use crate::{gossip::list, link::Link, persistence::Persister, routes::Routes, view::View};
 
 impl Node {
     /// Asks the peers for their placements soon, for later reports. Otherwise they are asked in turn, two a second.
@@ -136,7 +126,7 @@ impl Node {
             ));
         }
         warnings.extend(self.statuses.absences.warning(self.now()));
-        warnings.extend(self.local.memory.lock().warnings(self.now()));
+        warnings.extend(self.memory.lock().warnings(self.now()));
         warnings.extend(
             self.persister
                 .as_ref()
@@ -148,7 +138,6 @@ impl Node {
     /// The numbers for this node's metrics.
     #[must_use]
     pub fn report(&self) -> NodeReport {
-        let degraded = |cause: &Cause| (*cause, self.local.degradation.counts.total(*cause));
         let lost_adjustments = self.adjuster.backlog.losses.lock().count;
         NodeReport {
             counters: self.local.metrics.clone(),
@@ -157,7 +146,7 @@ impl Node {
             fallback_keys: self.fallback.keys(),
             cached_refusals: self.entry_node.pipeline.cache.refusals.len(),
             lost_adjustments,
-            degraded_decisions: Cause::ALL.iter().map(degraded).collect(),
+            degraded_decisions: self.local.degradation.totals().collect(),
         }
     }
 
@@ -203,9 +192,7 @@ impl Node {
         let policies = self.policies();
         let limits = policies.iter().flat_map(|(_, policy)| policy.limits());
         let windows = limits
-            .filter(|limit| {
-                !limit.is_concurrency() && limit_worth(limit) == LimitWorth::Full
-            })
+            .filter(|limit| !limit.is_concurrency() && limit_worth(limit) == LimitWorth::Full)
             .filter_map(|limit| Some(limit.representative_rule()?.window().span()));
         let shortest = windows.filter(|window| *window >= DAY).min();
         shortest.or_else(|| self.local.store.has_quotas().then_some(DAY))

@@ -15,9 +15,9 @@ use tollgate_wire::{
 };
 use tracing::{info, warn};
 
+use super::Node;
 use crate::{
     absences::gone_without_leaving,
-    adjustments::backlog::AdjustmentBacklog,
     clock::Clock as _,
     link::{self, Dialler, Link, LinkContext},
     owner::LocalNode,
@@ -27,16 +27,33 @@ use crate::{
     watch,
 };
 
+/// Returns the task that publishes routes for each new view, until the control task stops.
+pub(super) fn run(node: &Node, dialler: Dialler) -> impl Future<Output = ()> + use<> {
+    let local = Arc::clone(&node.local);
+    let statuses = Arc::clone(&node.statuses);
+    let routes = Arc::clone(&node.routes);
+    let views = node.control.changes();
+    async move {
+        let router = Router {
+            local: &local,
+            statuses,
+            dialler,
+            routes,
+            next_link: 0,
+        };
+        router.run(views).await;
+    }
+}
+
 /// Owns the links and publishes the routes.
 #[derive(Debug)]
-pub(super) struct Router {
-    pub(super) local: Arc<LocalNode>,
-    pub(super) statuses: Arc<StatusBoard>,
-    pub(super) dialler: Dialler,
-    pub(super) adjustments: Arc<AdjustmentBacklog>,
-    pub(super) routes: Arc<RouteTable>,
+struct Router<'a> {
+    local: &'a LocalNode,
+    statuses: Arc<StatusBoard>,
+    dialler: Dialler,
+    routes: Arc<RouteTable>,
     /// The number of the next link. Each link needs its own, because request numbers restart on every link.
-    pub(super) next_link: u64,
+    next_link: u64,
 }
 
 /// A link whose connection task runs until this is dropped.
@@ -47,9 +64,8 @@ struct RunningLink {
     identity: watch::Sender<Identity>,
 }
 
-impl Router {
-    /// Publishes routes for each new view, until the control task stops.
-    pub(super) async fn run(mut self, mut views: watch::Receiver<Arc<View>>) {
+impl Router<'_> {
+    async fn run(mut self, mut views: watch::Receiver<Arc<View>>) {
         let mut running = BTreeMap::new();
         let mut last_version = self.routes.load().view.cluster_version();
         loop {
@@ -82,7 +98,7 @@ impl Router {
 
     /// Records the slots that have lost every copy in the new view, and sends those and any new identity to the peers.
     fn update_status(&self, view: &View) {
-        let (local, old_routes) = (&*self.local, self.routes.load());
+        let (local, old_routes) = (self.local, self.routes.load());
         let (now, lost_slots) = (local.clock.now(), &local.degradation.lost);
         // A vanished member may have been handing a slot over to this node, or replicating the slot to it. Such a slot
         // is lost unless this node has received a complete copy.
@@ -154,7 +170,7 @@ impl Router {
             self.next_link,
             LinkContext {
                 clock: self.local.clock.clone(),
-                adjustments: Arc::clone(&self.adjustments),
+                adjustments: Arc::clone(&self.local.backlog),
                 statuses: Arc::clone(&self.statuses),
                 activity: Arc::clone(&self.local.activity),
             },

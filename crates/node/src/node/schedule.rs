@@ -39,11 +39,11 @@ const LONE_QUIET_CHECKS: i32 = 128;
 pub(super) struct Schedule {
     /// When the timer of the last sleep was to fire; `None` in the first run.
     planned_wakeup: Option<Nanos>,
-    pub(super) last_full_run: Nanos,
+    last_full_run: Nanos,
     busy_until: Nanos,
     /// Set by a full run, and cleared by anything that may need the next one soon.
-    pub(super) is_idle: bool,
-    pub(super) has_peers: bool,
+    is_idle: bool,
+    has_peers: bool,
 }
 
 /// The task sleeps until `deadline`. An event wakes it sooner, but not before `not_before`.
@@ -58,11 +58,11 @@ impl Schedule {
         self.busy_until = now.saturating_add(BUSY_FOR);
     }
 
-    pub(super) fn is_busy(&self, now: Nanos) -> bool {
+    fn is_busy(&self, now: Nanos) -> bool {
         now < self.busy_until
     }
 
-    pub(super) const fn quiet_checks(&self) -> i32 {
+    const fn quiet_checks(&self) -> i32 {
         match self.has_peers {
             true => QUIET_CHECKS,
             false => LONE_QUIET_CHECKS,
@@ -73,8 +73,35 @@ impl Schedule {
         now.saturating_sub(self.planned_wakeup.unwrap_or(now))
     }
 
-    pub(super) fn was_woken_by_timer(&self, now: Nanos) -> bool {
-        self.planned_wakeup.is_some_and(|planned| now >= planned)
+    /// Brings the next full run forward, after something that may need it.
+    pub(super) const fn end_idle(&mut self) {
+        self.is_idle = false;
+    }
+
+    /// Whether this is a run of an idle node between two full runs.
+    pub(super) fn is_idle_tick(&self, now: Nanos) -> bool {
+        self.is_idle && !self.is_full_run_due(now)
+    }
+
+    /// Records a full run, and returns the time since the previous one.
+    pub(super) fn handle_full_run(&mut self, now: Nanos, has_link_work: bool) -> Nanos {
+        let was_woken_by_timer = self.planned_wakeup.is_some_and(|planned| now >= planned);
+        self.is_idle = !has_link_work && was_woken_by_timer;
+        now.saturating_sub(std::mem::replace(&mut self.last_full_run, now))
+    }
+
+    /// Ends a run, and returns when to run again.
+    pub(super) fn plan(
+        &mut self,
+        local: &LocalNode,
+        now: Nanos,
+        next_send: Option<Nanos>,
+    ) -> WakeWindow {
+        self.has_peers = local.degradation.tokens.has_peers();
+        if self.is_busy(now) {
+            local.activity.expect_timed_run(self.quiet_checks());
+        }
+        self.next_window(now, next_send)
     }
 
     pub(super) fn is_full_run_due(&self, now: Nanos) -> bool {
@@ -88,7 +115,7 @@ impl Schedule {
         })
     }
 
-    pub(super) fn next_window(&self, now: Nanos, next_send: Option<Nanos>) -> WakeWindow {
+    fn next_window(&self, now: Nanos, next_send: Option<Nanos>) -> WakeWindow {
         let mut deadline = self.next_full_run();
         if let Some(next_send) = next_send {
             deadline = deadline.min(next_send);

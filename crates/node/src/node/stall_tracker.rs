@@ -5,9 +5,9 @@
 
 use std::sync::atomic::Ordering;
 
-use tollgate_telemetry::LogThrottle;
 use tollgate_cluster::{Cause, REPLACED_AFTER, StallRules};
 use tollgate_limit::Nanos;
+use tollgate_telemetry::LogThrottle;
 use tollgate_wire::identity::Phase;
 use tracing::{debug, warn};
 
@@ -18,13 +18,14 @@ const VIEW_SAMPLE: usize = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct StallTracker {
-    pub(super) rules: StallRules,
+    rules: StallRules,
     log: StallLog,
 }
 
 impl StallTracker {
-    /// Gives the stall detector its heartbeat, and handles any stall since the previous one.
-    pub(super) fn heartbeat(&mut self, node: &Node, now: Nanos) {
+    /// Gives the stall detector its heartbeat, and handles any stall since the previous one. Returns whether the
+    /// node still awaits the cluster's view after a stall.
+    pub(super) fn heartbeat(&mut self, node: &Node, now: Nanos) -> bool {
         let local = &node.local;
         let has_peers = local.degradation.tokens.has_peers();
         if let Some(actions) = self.rules.handle_gap(now, &local.stalls, has_peers) {
@@ -52,6 +53,7 @@ impl StallTracker {
         {
             local.awaits_view.store(false, Ordering::Release);
         }
+        self.rules.awaits_view()
     }
 }
 

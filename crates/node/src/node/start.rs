@@ -23,8 +23,8 @@ use tollgate_store::StoreConfig;
 use tollgate_wire::identity::BootId;
 
 use super::{
-    Node, detour::Relay, inspection::MAX_INSPECTIONS, maintenance, monitor::LinkEvidence,
-    router::Router,
+    Node, relay::Relay, inspection::MAX_INSPECTIONS, maintenance, monitor::LinkEvidence,
+    router,
 };
 use crate::{
     adjustments::{Actions, Adjuster, router::AdjustmentRouter},
@@ -36,7 +36,7 @@ use crate::{
     fallback_counters::FallbackCounters,
     gossip::{Control, ControlError, ControlStart, first_identity},
     link::Dialler,
-    operator_state::{self, OperatorState},
+    operator_state::OperatorState,
     owner::LocalNode,
     peer_server::{Callers, PeerServer, serve_peer},
     persistence::{Persistence, Persister},
@@ -182,11 +182,7 @@ impl NodeSetup {
             identity.set_zone(zone.id());
         }
         let routes = Arc::new(RouteTable::new(identity.clone()));
-        let link_evidence = LinkEvidence {
-            routes: Arc::clone(&routes),
-            activity: Arc::clone(&transport.activity),
-            clock: surroundings.clock.clone(),
-        };
+        let link_evidence = LinkEvidence::new(&routes, &transport.activity, &surroundings.clock);
         let control_start = ControlStart {
             config: Arc::new(config.clone()),
             identity,
@@ -235,6 +231,7 @@ impl NodeSetup {
             statuses: shared.statuses,
             operator_state: shared.operator_state,
             traffic: shared.traffic,
+            memory: parking_lot::Mutex::default(),
             inspection_permits: Semaphore::new(MAX_INSPECTIONS),
             entry_node,
             server,
@@ -272,21 +269,16 @@ impl NodeSetup {
             self.zone.as_ref(),
             Arc::clone(&local.degradation.lost),
         ));
-        let context = operator_state::Context {
-            node: config.node.clone(),
-            boot,
-            clock: clock.clone(),
-            routes: Arc::clone(&network.routes),
-            statuses: Arc::clone(&statuses),
-        };
         let overrides = OverrideIndex::new(Arc::clone(policies), config.hash_key)?;
+        let routes = Arc::clone(&network.routes);
+        let operator_state = OperatorState::new(overrides, &local, routes, Arc::clone(&statuses));
         Ok(SharedState {
             control: network.control.clone(),
             routes: Arc::clone(&network.routes),
             local,
             fallback,
             statuses,
-            operator_state: Arc::new(OperatorState::new(overrides, context)),
+            operator_state: Arc::new(operator_state),
             spans: Arc::new(spans),
             traffic: Arc::new(Traffic::new(clock.now())),
         })
@@ -417,20 +409,8 @@ fn spawn_tasks(node: &Arc<Node>, rng_seed: u64, peers: mpsc::Receiver<NodeConnec
     let pulls =
         OperatorState::run_pulls(Arc::downgrade(&node.operator_state), dialler.hello.clone());
     workers.spawn(tasks.watch("override sync", pulls));
-    let router = Router {
-        local: Arc::clone(&node.local),
-        statuses: Arc::clone(&node.statuses),
-        dialler,
-        adjustments: Arc::clone(&node.adjuster.backlog),
-        routes: Arc::clone(&node.routes),
-        next_link: 0,
-    };
-    tokio::spawn(tasks.watch("routing", router.run(node.control.changes())));
-    let relay = Relay {
-        routes: Arc::clone(&node.routes),
-        socket: Arc::clone(&node.transport.socket),
-    };
-    let accepting = accept_peers(Arc::clone(&node.server), relay, peers);
+    tokio::spawn(tasks.watch("routing", router::run(node, dialler)));
+    let accepting = accept_peers(Arc::clone(&node.server), Relay::new(node), peers);
     workers.spawn(tasks.watch("peer connections", accepting));
     tokio::spawn(tasks.watch("adjustments", Adjuster::run(Arc::downgrade(&node.adjuster))));
     let maintaining = maintenance::run(Arc::downgrade(node), rng_seed);

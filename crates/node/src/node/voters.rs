@@ -108,7 +108,7 @@ impl Voters {
 
     /// Drops the voters that an operator has told the cluster to forget, unless they are members again.
     fn drop_forgotten_voters(&mut self, node: &Node, view: &View) {
-        for id in node.statuses.voters_to_forget.take() {
+        for id in node.statuses.take_forgotten() {
             if view.member(&id).is_none() {
                 self.quorum.forget(&id);
                 self.lasting_quorum.forget(&id);

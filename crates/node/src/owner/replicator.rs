@@ -21,13 +21,16 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tollgate_cluster::sabotage::NodeMutant;
-use tollgate_cluster::{MergeCounts, ReplicationSender, merge_series, report::FollowerReport};
+use tollgate_cluster::{
+    MergeCounts, ReplicationSender, merge_series,
+    report::{FollowerReport, ReplicaReport},
+};
 use tollgate_limit::{Nanos, NodeId, SHARD_COUNT, SLOT_COUNT, Series, SlotId, SlotSet};
 use tollgate_store::Store;
 use tollgate_wire::{
     identity::BootId,
     replica::{
-        Order,
+        Delivery, Order,
         saved::Record,
         tokens::{Grant, RollCallResponse},
     },
@@ -50,21 +53,21 @@ pub(crate) struct Replicator {
     sources: Mutex<BTreeMap<NodeId, Arc<OrderQueue>>>,
     /// Set before the node starts, if it has persistence.
     pub(crate) persistence: OnceLock<Arc<PersistenceState>>,
-    pub(crate) totals: ReplicationTotals,
+    totals: ReplicationTotals,
 }
 
 /// The metrics of replication, since this node started.
 #[derive(Debug, Default)]
-pub(crate) struct ReplicationTotals {
+struct ReplicationTotals {
     /// Series sent to followers.
-    pub(crate) sent: AtomicU64,
-    pub(crate) handed_off_slots: AtomicU64,
+    sent: AtomicU64,
+    handed_off_slots: AtomicU64,
     /// Received series that were new to this node.
-    pub(crate) merged: AtomicU64,
+    merged: AtomicU64,
     /// The part of `merged` that peers counted while this node was unreachable.
-    pub(crate) merged_from_reports: AtomicU64,
+    merged_from_reports: AtomicU64,
     /// Received series that the store could not keep.
-    pub(crate) rejected: AtomicU64,
+    rejected: AtomicU64,
 }
 
 impl Replicator {
@@ -92,6 +95,44 @@ impl Replicator {
         self.merge_and_keep_new(store, now, &mut series);
         self.publish(&followers, now, &series);
         series.len()
+    }
+
+    /// As [`merge`](Self::merge), for the counts that a peer made while this node was unreachable.
+    pub(crate) fn merge_report(&self, store: &Store, now: Nanos, series: Vec<Series>) {
+        let new = self.merge(store, now, series) as u64;
+        self.totals
+            .merged_from_reports
+            .fetch_add(new, Ordering::Relaxed);
+    }
+
+    /// The next message for a follower, if one is ready.
+    pub(crate) fn poll_delivery(
+        &self,
+        store: &Store,
+        now: Nanos,
+        stream: &FollowerStream,
+    ) -> Option<Delivery> {
+        let delivery = stream.sender.lock().poll_delivery(now, store)?;
+        let (total, count) = match &delivery {
+            Delivery::Batch(series) => (&self.totals.sent, series.len()),
+            Delivery::Final(slots) => (&self.totals.handed_off_slots, slots.len()),
+            Delivery::ReplicaComplete(_) | Delivery::Reported(_) => return Some(delivery),
+        };
+        total.fetch_add(count as u64, Ordering::Relaxed);
+        Some(delivery)
+    }
+
+    /// The totals of replication. The report's other fields have their defaults.
+    pub(super) fn report(&self) -> ReplicaReport {
+        let totals = &self.totals;
+        ReplicaReport {
+            sent: totals.sent.load(Ordering::Relaxed),
+            handed_over_slots: totals.handed_off_slots.load(Ordering::Relaxed),
+            taken_in: totals.merged.load(Ordering::Relaxed),
+            reconciled: totals.merged_from_reports.load(Ordering::Relaxed),
+            lost: totals.rejected.load(Ordering::Relaxed),
+            ..ReplicaReport::default()
+        }
     }
 
     /// Adds the counters of `slots` that this node saved before its restart to the store.

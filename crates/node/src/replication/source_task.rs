@@ -14,13 +14,7 @@
 //! With persistence, the source also sends a [`Status`] (its progress in restoring from disk), first and at each
 //! change. The stream's flow control paces each follower's task. Unsent changes wait in the follower's bounded queue.
 
-use std::{
-    mem::DropGuard,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-};
+use std::{mem::DropGuard, sync::Arc};
 
 use quinn::SendStream;
 use tollgate_limit::{NodeId, SlotSet};
@@ -97,19 +91,13 @@ async fn write_deliveries(
             send.write_all(&bytes).await.map_err(ended)?;
         }
         let now = local.clock.now();
-        let delivery = stream.sender.lock().poll_delivery(now, &local.store);
+        let delivery = local.replicator.poll_delivery(&local.store, now, stream);
         if let Some(mut delivery) = delivery {
             bytes.clear();
-            let totals = &local.replicator.totals;
-            match &delivery {
-                Delivery::Batch(series) => add(&totals.sent, series.len()),
-                Delivery::Final(slots) => {
-                    add(&totals.handed_off_slots, slots.len());
-                    pass_on_exclusivity(local, slots, &mut bytes)?;
-                    let grant = stream.tokens.lock().take_grant(slots);
-                    encode_tokens(grant.map(TokenDelivery::Grant), &mut bytes)?;
-                }
-                Delivery::ReplicaComplete(_) | Delivery::Reported(_) => {}
+            if let Delivery::Final(slots) = &delivery {
+                pass_on_exclusivity(local, slots, &mut bytes)?;
+                let grant = stream.tokens.lock().take_grant(slots);
+                encode_tokens(grant.map(TokenDelivery::Grant), &mut bytes)?;
             }
             let (version, ids) = if let Delivery::Batch(series) = &mut delivery {
                 prepare_series(series, protocol)
@@ -236,8 +224,7 @@ fn handle_order(local: &LocalNode, peer: &NodeId, stream: &FollowerStream, order
         Order::Offer(slots) => local.handoff_event(|it, now| it.handle_offer(now, peer, &slots)),
         Order::Report { number, series } => {
             let slots: SlotSet = series.iter().map(|series| series.key.slot()).collect();
-            let new = replicator.merge(&local.store, local.clock.now(), series);
-            add(&replicator.totals.merged_from_reports, new);
+            replicator.merge_report(&local.store, local.clock.now(), series);
             // Acknowledge only if this node decides all these slots. Otherwise the peer times out and reports again.
             if slots.iter().all(|slot| local.slot_states.holds(slot)) {
                 stream.sender.lock().queue_report_ack(number);
@@ -258,8 +245,4 @@ fn handle_token_order(local: &LocalNode, stream: &FollowerStream, order: TokenOr
             stream.ready.notify_one();
         }
     }
-}
-
-fn add(counter: &AtomicU64, number: usize) {
-    counter.fetch_add(number as u64, Ordering::Relaxed);
 }

@@ -1,4 +1,4 @@
-//! Decides when this node starts a detour, and relays the packets of other members' detours.
+//! Relays the packets of other members' detours.
 //!
 //! A packet addressed `To` a member is forwarded to it, marked with its origin. A packet marked `From` an origin is for
 //! this node, and is delivered to its socket.
@@ -8,11 +8,10 @@
 use std::sync::Arc;
 
 use quinn::RecvStream;
-use rand::{rngs::StdRng, seq::IteratorRandom as _};
-use tollgate_limit::{Nanos, NodeId};
+use tollgate_limit::NodeId;
 use tollgate_wire::detour::{Hop, Relayed};
 
-use super::monitor::{OVERDUE_AFTER, Peer};
+use super::Node;
 use crate::{
     routes::RouteTable,
     transport::{
@@ -21,48 +20,21 @@ use crate::{
     },
 };
 
-/// With this much slack, overload is the likely cause of silence. Detours would add load, so none is started.
-const OVERLOADED_SLACK: Nanos = Nanos::from_millis(1_000);
-
-#[derive(Debug, Default)]
-pub(super) struct DetourStarter {
-    next_at: Nanos,
-}
-
-impl DetourStarter {
-    /// Gives each peer whose reply is overdue a detour through a random healthy peer, at most once per
-    /// [`OVERDUE_AFTER`]. `slack` is the time by which overload has extended this node's timeouts.
-    pub(super) fn start(
-        &mut self,
-        socket: &DetourSocket,
-        now: Nanos,
-        slack: Nanos,
-        peers: &[Peer<'_>],
-        random: &mut StdRng,
-    ) {
-        if slack >= OVERLOADED_SLACK || now < self.next_at {
-            return;
-        }
-        for peer in peers.iter().filter(|peer| peer.is_overdue()) {
-            let relays = peers
-                .iter()
-                .filter(|it| it.link.is_usable() && !it.is_overdue() && !it.has_detour);
-            if let Some(tunnel) = relays.choose(random).and_then(|relay| relay.link.tunnel()) {
-                socket.start_detour(now, peer.member.address(), tunnel);
-                self.next_at = now.saturating_add(OVERDUE_AFTER);
-            }
-        }
-    }
-}
-
 /// Reads *tunnels*: the one-way streams on which peers send relayed packets.
 #[derive(Clone, Debug)]
 pub(super) struct Relay {
-    pub(super) routes: Arc<RouteTable>,
-    pub(super) socket: Arc<DetourSocket>,
+    routes: Arc<RouteTable>,
+    socket: Arc<DetourSocket>,
 }
 
 impl Relay {
+    pub(super) fn new(node: &Node) -> Self {
+        Self {
+            routes: Arc::clone(&node.routes),
+            socket: Arc::clone(&node.transport.socket),
+        }
+    }
+
     /// Serves an accepted peer connection until it ends.
     pub(super) async fn serve(self, peer: NodeConnection) {
         while let Ok(stream) = peer.connection.accept_uni().await {
