@@ -135,7 +135,9 @@ impl Degradation {
 
     /// How many decisions each cause has marked.
     pub(crate) fn totals(&self) -> impl Iterator<Item = (Cause, u64)> {
-        Cause::ALL.iter().map(|cause| (*cause, self.counts.total(*cause)))
+        Cause::ALL
+            .iter()
+            .map(|cause| (*cause, self.counts.total(*cause)))
     }
 
     pub(crate) fn is_former_member_down(&self) -> bool {
@@ -170,11 +172,9 @@ impl Degradation {
     }
 
     pub(crate) fn is_saved_to_disk(&self, rule: &Rule) -> bool {
-        let Some(persistence) = self.persistence.get() else {
-            return false;
-        };
-        // Bans are always saved.
-        persistence.journal.filter.includes(&rule.algorithm) || rule.ban.is_some()
+        self.persistence
+            .get()
+            .is_some_and(|it| it.journal.saves(rule))
     }
 
     /// Whether the key's slot recently lost all copies. "Recently" is one window, but at most five minutes.

@@ -24,19 +24,18 @@ mod start;
 pub(crate) mod tests;
 mod voters;
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
 };
 
-use tollgate_telemetry::{MemoryWatch, Traffic, limit_worths};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 use tollgate_cluster::report::{HotReport, PersistenceReport, TimeoutAdvice};
 use tollgate_limit::{
-    Call, CheckError, CheckRequest, Cost, CounterRequest, Decision, Duty, KeyHash, KeySpace, Limit, LimitCheck, LimitSpec, Mode, Nanos, NowOrLater, Policies, Rule, SlotId, SlotSet,
+    Call, CheckError, CheckRequest, Cost, CounterRequest, Decision, Duty, KeyHash, KeySpace, Limit,
+    LimitCheck, LimitSpec, Mode, Nanos, NowOrLater, Policies, Rule, SlotId, SlotSet,
 };
+use tollgate_telemetry::{MemoryWatch, Traffic, limit_worths};
 use tollgate_wire::{identity::Phase, peer::Hello};
 
 pub use self::{
@@ -61,7 +60,6 @@ use crate::{
     replication::ReplicationDriver,
     routes::RouteTable,
     status::StatusBoard,
-    
     throttling::CpuLimit,
     transport::{
         Http3Connection, Transport, client_queues::AuthorizedStream, tls_config::TlsError,
@@ -76,7 +74,7 @@ pub struct Node {
     clock: TokioClock,
     /// The handle of the membership task.
     control: Control,
-    transport: Arc<Transport>,
+    pub(crate) transport: Arc<Transport>,
     pub(crate) routes: Arc<RouteTable>,
     /// The counters that this node owns or replicates.
     pub(crate) local: Arc<LocalNode>,
@@ -298,7 +296,7 @@ impl Node {
     /// The health of persistence, if it is enabled.
     #[must_use]
     pub fn persistence(&self) -> Option<PersistenceReport> {
-        self.persister.as_ref().map(Persister::report)
+        Some(self.persister.as_ref()?.report(&self.local))
     }
 
     /// The current policies.
@@ -322,7 +320,9 @@ impl Node {
     /// Keeps a traffic history for these policies' limits and the node's internal ones.
     fn track_traffic(&self, policies: &Policies) {
         let configured = policies.iter().flat_map(|(_, policy)| policy.limits());
-        let direct = KeySpace::ALL.iter().map(|it| self.direct_counters.limit(*it));
+        let direct = KeySpace::ALL
+            .iter()
+            .map(|it| self.direct_counters.limit(*it));
         let limits = configured.chain(direct).cloned();
         let blocked = Arc::clone(self.operator_state.index().blocked_limit());
         self.traffic.track(self.now(), limits.chain([blocked]));

@@ -13,7 +13,7 @@ use tollgate_store::Store;
 use tollgate_wire::replica::saved::Record;
 
 pub(crate) use self::{
-    journal::{Journal, SaveFilter},
+    journal::Journal,
     status_exchange::{PeerRecovery, RecoveryStatuses},
 };
 

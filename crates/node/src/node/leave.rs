@@ -186,7 +186,7 @@ impl Node {
         }
         if let Some(persister) = &self.persister {
             // Save the member list, from which the next start learns which members took this node's counters.
-            persister.save_roster_after_handoff(&self.view());
+            persister.save_roster_after_handoff(&self.local, &self.view());
         }
         self.announce_stranded_slots();
         self.control.depart().await;
@@ -233,7 +233,7 @@ impl Node {
         let stats = self.local.store.stats();
         self.memory.lock().log_evictions(&stats);
         if let Some(persister) = &self.persister {
-            let save_counters = persister.close(&self.fallback);
+            let save_counters = persister.close(&self.local, &self.fallback);
             let save_overrides = self.operator_state.wait_until_saved();
             // The tasks that write to disk log their own failures.
             let (_saved, ()) = tokio::join!(biased; save_overrides, save_counters);

@@ -7,9 +7,9 @@
 
 use std::sync::{Arc, Weak};
 
-use tollgate_telemetry::CLEAR_BELOW_PERCENT;
 use tollgate_cluster::TimeoutSlack;
 use tollgate_limit::{Nanos, Series};
+use tollgate_telemetry::CLEAR_BELOW_PERCENT;
 use tracing::warn;
 
 use super::{
@@ -19,7 +19,7 @@ use super::{
     settled_cluster::ClusterStateTracker,
     stall_tracker::StallTracker,
 };
-use crate::{clock::Clock as _, };
+use crate::clock::Clock as _;
 
 /// While the owner of a key is unreachable, this node counts in its place. It tries this often to report those counts.
 const REPORT_INTERVAL: Nanos = Nanos::from_millis(1_000);
@@ -125,7 +125,7 @@ impl Maintenance {
         }
         let mut has_work_left = false;
         if let Some(persister) = &node.persister {
-            persister.advance(now, &node.view());
+            persister.advance(&node.local, now, &node.view());
             has_work_left = persister.is_sending_saved_counters();
         }
         // A node without peers is stable as soon as it has restored its counters, so do not wait for a full run.

@@ -377,7 +377,7 @@ fn start_persistence(
         .replay
         .set_limit_worths(limit_worths(&node.entry_node.policies.load()));
     let persister = Persister::start(persistence, &node.local, host)?;
-    persister.advance(node.now(), &node.view());
+    persister.advance(&node.local, node.now(), &node.view());
     Ok(persister)
 }
 

@@ -24,7 +24,7 @@ use std::{collections::BTreeMap, io, sync::Arc};
 
 use parking_lot::Mutex;
 use tollgate_cluster::{report::PersistenceReport, sabotage::NodeMutant};
-use tollgate_limit::{LimitId, Nanos, NodeId, SlotSet};
+use tollgate_limit::{LimitId, Nanos, NodeId};
 use tollgate_store::{LimitMemory, StoreStats};
 use tollgate_wire::{identity::Phase, peer::Absence, replica::saved::Progress};
 
@@ -42,14 +42,13 @@ use crate::{
     config::ControlHost,
     fallback_counters::FallbackCounters,
     owner::LocalNode,
-    persistence_state::{Journal, PersistenceState, RecoveryStatuses, SaveFilter, Staging},
+    persistence_state::{Journal, PersistenceState, RecoveryStatuses, Staging},
     view::View,
     watch,
 };
 
 #[derive(Debug)]
 pub(crate) struct Persister {
-    local: Arc<LocalNode>,
     /// The queue of records for the disk (`journal`), and the members' news of their recoveries (`recovery`).
     persistence: Arc<PersistenceState>,
     /// The mailbox between this node and the writer. Lock it before `restart` if both are needed.
@@ -125,7 +124,6 @@ impl Persister {
         };
         spawn_writer(host, local.activity.tasks.watch("counter writer", writing))?;
         Ok(Self {
-            local: Arc::clone(local),
             persistence,
             writer_state,
             writer_stopped,
@@ -134,23 +132,29 @@ impl Persister {
     }
 
     /// Moves through the stages, and saves rosters and departures. `view` is the current member list.
-    pub(crate) fn advance(&self, now: Nanos, view: &Arc<View>) {
+    pub(crate) fn advance(&self, local: &LocalNode, now: Nanos, view: &Arc<View>) {
         let mut writer_state = self.writer_state.lock();
         writer_state.health.detect_stall(now);
         let mut restart = self.restart.lock();
-        self.follow_membership(now, view, &mut restart);
+        self.follow_membership(local, now, view, &mut restart);
         // The writer leaves a `Recovery` here once it has read the old log.
         if let Some(recovery) = writer_state.new_recovery.take() {
             restart.stage = Stage::Recovering(Box::new(recovery));
             restart.is_starting_without_roster = writer_state.roster.is_none();
         }
-        self.advance_recovery(now, view, &mut restart, &mut writer_state);
-        self.save_roster_if_due(now, view, &mut restart, &mut writer_state);
-        self.update_degradation(view, &mut restart);
+        self.advance_recovery(local, now, view, &mut restart, &mut writer_state);
+        self.save_roster_if_due(local, now, view, &mut restart, &mut writer_state);
+        self.update_degradation(local, view, &mut restart);
     }
 
     /// Notes any change of the member list, and announces departures for the peers that have been gone for a while.
-    fn follow_membership(&self, now: Nanos, view: &Arc<View>, restart: &mut RestartState) {
+    fn follow_membership(
+        &self,
+        local: &LocalNode,
+        now: Nanos,
+        view: &Arc<View>,
+        restart: &mut RestartState,
+    ) {
         let last_view = restart.last_view.as_ref();
         if last_view.is_none_or(|last| !Arc::ptr_eq(last, view)) {
             if let Some(previous) = restart.last_view.replace(Arc::clone(view)) {
@@ -164,11 +168,12 @@ impl Persister {
             self.statuses().retain_peers(|it| view.peer(it).is_some());
         }
         let departures = &mut restart.departures;
-        departures.announce_due(now, view, &self.local, &self.persistence);
+        departures.announce_due(now, view, local, &self.persistence);
     }
 
     fn advance_recovery(
         &self,
+        local: &LocalNode,
         now: Nanos,
         view: &View,
         restart: &mut RestartState,
@@ -183,7 +188,7 @@ impl Persister {
             }
             Stage::Recovering(recovery) => {
                 let was_complete = recovery.is_complete();
-                recovery.advance(now, view, &self.local, &self.persistence);
+                recovery.advance(now, view, local, &self.persistence);
                 if recovery.is_complete() && !was_complete {
                     restart.unrestored_members = missing_nodes::absences(recovery.former_cluster());
                 }
@@ -201,22 +206,23 @@ impl Persister {
     /// the recovery also moves the node to `Running`.
     fn save_roster_if_due(
         &self,
+        local: &LocalNode,
         now: Nanos,
         view: &View,
         restart: &mut RestartState,
         writer_state: &mut WriterState,
     ) {
         let saved = writer_state.roster.as_ref();
-        if saved.is_some_and(|it| it.manifest.saved_at_ms < self.own_departure_ms()) {
+        if saved.is_some_and(|it| it.manifest.saved_at_ms < self.own_departure_ms(local)) {
             restart.unsaved_change_at.get_or_insert(now);
         }
-        let is_in_place = |changed_at| are_counters_in_place(now, changed_at, view, &self.local);
+        let is_in_place = |changed_at| are_counters_in_place(now, changed_at, view, local);
         let is_due = may_replace_roster(restart, writer_state)
             && restart.unsaved_change_at.is_some_and(is_in_place);
         if !is_due {
             return;
         }
-        self.save_roster(now, view, writer_state);
+        self.save_roster(local, now, view, writer_state);
         restart.unsaved_change_at = None;
         restart.largest_unsaved_view = None;
         // The cluster now counts on from the restored values. A member that returns much later must not bring back
@@ -224,7 +230,7 @@ impl Persister {
         if let Stage::Recovering(recovery) = &restart.stage
             && let Some(former) = recovery.former_cluster()
         {
-            stale_disk::announce_after_recovery(now, former, &self.local, &self.persistence);
+            stale_disk::announce_after_recovery(now, former, local, &self.persistence);
         }
         restart.stage = Stage::Running;
     }
@@ -233,7 +239,7 @@ impl Persister {
     ///
     /// If all members stop just after the cluster has grown, saves the larger list, so that the next start waits for the
     /// new members' counters.
-    pub(crate) fn save_roster_after_handoff(&self, view: &View) {
+    pub(crate) fn save_roster_after_handoff(&self, local: &LocalNode, view: &View) {
         let mut writer_state = self.writer_state.lock();
         let restart = self.restart.lock();
         let holders = if view.placement.members().is_empty() {
@@ -242,18 +248,24 @@ impl Persister {
             let largest = restart.largest_unsaved_view.as_deref();
             largest.filter(|it| it.placement.members().len() > saved)
         } else {
-            self.local.handoff.is_drained_for(view).then_some(view)
+            local.handoff.is_drained_for(view).then_some(view)
         };
         if let Some(holders) = holders
             && may_replace_roster(&restart, &writer_state)
         {
-            self.save_roster(self.local.clock.now(), holders, &mut writer_state);
+            self.save_roster(local, local.clock.now(), holders, &mut writer_state);
         }
     }
 
-    fn save_roster(&self, now: Nanos, view: &View, writer_state: &mut WriterState) {
-        let unix_ms = self.local.clock.unix_millis(now);
-        let roster = Roster::new(unix_ms.max(self.own_departure_ms()), view, &self.local);
+    fn save_roster(
+        &self,
+        local: &LocalNode,
+        now: Nanos,
+        view: &View,
+        writer_state: &mut WriterState,
+    ) {
+        let unix_ms = local.clock.unix_millis(now);
+        let roster = Roster::new(unix_ms.max(self.own_departure_ms(local)), view, local);
         roster.save(now, &self.persistence.journal);
         writer_state.roster = Some(roster);
     }
@@ -262,8 +274,8 @@ impl Persister {
     ///
     /// That time is from the peer's clock, which may be ahead. A roster must not bear an earlier one, or the next start
     /// would take the saved counters for stale.
-    fn own_departure_ms(&self) -> u64 {
-        let departure = self.statuses().departure_of(self.local.boot);
+    fn own_departure_ms(&self, local: &LocalNode) -> u64 {
+        let departure = self.statuses().departure_of(local.boot);
         let departure = departure.filter(|_| !NodeMutant::OldDepartureApplies.is_active());
         departure.map_or(0, |it| it.saved_before_ms)
     }
@@ -274,7 +286,7 @@ impl Persister {
     }
 
     /// Marks responses as degraded while the recovery of this node or of a peer is incomplete.
-    fn update_degradation(&self, view: &View, restart: &mut RestartState) {
+    fn update_degradation(&self, local: &LocalNode, view: &View, restart: &mut RestartState) {
         // Say that a whole cluster restarts, and this node has lost its disk. Without a roster it knows of no member to
         // wait for, so its own recovery completes at once. Its peers do have counters to send, but they ask it to
         // degrade only once they have joined. So this node looks out for such peers itself.
@@ -292,10 +304,8 @@ impl Persister {
             self.statuses().is_any_peer_incomplete() || !is_own_complete || expects_counters;
         let is_member_down =
             matches!(&restart.stage, Stage::Recovering(it) if it.awaits_stopped_member(view));
-        self.local
-            .degradation
-            .set_former_member_down(is_member_down);
-        self.local.degradation.set_recovery_incomplete(incomplete);
+        local.degradation.set_former_member_down(is_member_down);
+        local.degradation.set_recovery_incomplete(incomplete);
     }
 
     /// Whether a peer may have saved counters to send. A node that has yet to find its cluster assumes so.
@@ -348,20 +358,9 @@ impl Persister {
     /// Stops deciding checks, hands the last changes to the writer, and waits for the writer to stop.
     ///
     /// `fallback` has the counts that this node made while a key's owner was unreachable. Those are saved too.
-    pub(crate) async fn close(&self, fallback: &FallbackCounters) {
-        let (store, all_slots) = (&self.local.store, SlotSet::all());
-        // From here on, no check changes a counter.
-        store.close(&all_slots);
-        let now = self.local.clock.now();
-        // Collect the store's last changes and all of `fallback`. The unchanged counters have already been saved.
-        let mut changes = Vec::new();
-        let (include_unchanged, max_changes) = (false, usize::MAX);
-        store.seal(now, &all_slots, include_unchanged, &mut changes);
-        fallback.withdraw(now, &all_slots, max_changes, &mut changes);
-        self.writer_state.lock().final_changes = Some(FinalChanges {
-            stopped_at: now,
-            series: changes,
-        });
+    pub(crate) async fn close(&self, local: &LocalNode, fallback: &FallbackCounters) {
+        let changes = FinalChanges::collect(local, fallback);
+        self.writer_state.lock().final_changes = Some(changes);
         self.persistence.journal.wake.notify_one();
         let _closed = self.writer_stopped.clone().changed().await;
     }
@@ -392,17 +391,13 @@ impl Persister {
         })
     }
 
-    pub(crate) fn report(&self) -> PersistenceReport {
-        let now = self.local.clock.now();
+    pub(crate) fn report(&self, local: &LocalNode) -> PersistenceReport {
+        let now = local.clock.now();
         let writer_state = self.writer_state.lock();
-        let health = &writer_state.health;
         PersistenceReport {
-            last_write_age: health.last_write.map(|at| now.saturating_sub(at).into()),
-            error: health.error.clone(),
-            failures: health.failures,
-            bytes: health.bytes,
             damaged: writer_state.replayed.is_damaged,
-            incomplete: self.local.degradation.is_recovery_incomplete(),
+            incomplete: local.degradation.is_recovery_incomplete(),
+            ..writer_state.health.report(now)
         }
     }
 }
@@ -416,13 +411,10 @@ fn may_replace_roster(restart: &RestartState, writer_state: &WriterState) -> boo
 /// Creates the [`PersistenceState`] and gives it to its other users. Replication queues changed counters in it.
 /// `Degradation` reads from it which limits are saved, because a recovery degrades only those.
 fn attach_persistence_state(local: &LocalNode, min_window: Nanos) -> Arc<PersistenceState> {
-    let receipt_rules = local.degradation.receipt_rules.get().into_iter().flatten();
-    let filter = SaveFilter {
-        min_window,
-        receipts: receipt_rules.map(|rule| rule.algorithm).collect(),
-    };
+    let receipt_rules = local.degradation.receipt_rules.get();
+    let receipt_rules = receipt_rules.map_or(&[][..], Vec::as_slice);
     let persistence = Arc::new(PersistenceState {
-        journal: Journal::new(filter, local.clock.clone()),
+        journal: Journal::new(min_window, receipt_rules, local.clock.clone()),
         staging: Staging::default(),
         recovery: RecoveryStatuses::new(local.boot),
     });

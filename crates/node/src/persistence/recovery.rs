@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tollgate_cluster::Placement;
 use tollgate_limit::{Nanos, NodeId, SHARD_COUNT, SLOT_COUNT, SlotSet};
 use tollgate_wire::{identity::Phase, replica::saved::Progress};
 use tracing::info;
@@ -66,25 +65,13 @@ struct Inputs<'a> {
 impl Recovery {
     /// Begins the recovery of the log that was read into `replay`.
     pub(super) fn new(now: Nanos, replay: &Replay, save_interval: Nanos) -> Self {
-        let series_count = replay.series_count();
-        // An empty log has no last record, which gives a time of zero.
-        let stopped_at_ms = replay.last_record_at.unwrap_or_default().unix.ceil_millis();
-        let former = replay.rosters.latest.as_ref().map(|roster| {
-            // A placement is slow to compute, and needed only for discarding counters.
-            let placement = match series_count {
-                0 => Placement::new(&[]),
-                _ => roster.placement(),
-            };
-            let log_ms = replay.begun_at.ceil_millis()..=stopped_at_ms;
-            FormerCluster::new(roster.manifest.clone(), placement, log_ms)
-        });
         Self {
             stage: Stage::AwaitingStatuses { active_since: None },
             started_at: now,
-            former,
+            former: replay.former_cluster(),
             forgotten: BTreeSet::new(),
-            queue: RestoreQueue::new(&replay.slots, series_count),
-            is_log_empty: stopped_at_ms == 0,
+            queue: RestoreQueue::new(&replay.slots, replay.series_count()),
+            is_log_empty: replay.stopped_at_ms() == 0,
             is_log_damaged: replay.is_damaged,
             save_interval,
             log_needed_until: None,

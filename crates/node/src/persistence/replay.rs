@@ -6,12 +6,14 @@
 //! Ages come from *log time*, a monotonic clock that continues across restarts. The wall clock only measures the
 //! downtime: log time resumes at that of the last record plus the wall time since then.
 
-use std::sync::{Arc, Weak};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+};
 
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use tokio::time::sleep;
-
+use tollgate_cluster::Placement;
 use tollgate_limit::{LimitId, LimitWorth, Nanos, SHARD_COUNT, SlotSet};
 use tollgate_store::{Store, StoreConfig};
 use tollgate_wire::replica::saved::{Departure, Record, Timestamp};
@@ -20,6 +22,7 @@ use super::{
     Storage,
     recovery::Recovery,
     roster::RosterReader,
+    stale_disk::FormerCluster,
     writer::{ReplaySummary, WriterState},
 };
 use crate::{
@@ -37,16 +40,16 @@ const SWEEP_INTERVAL: Nanos = Nanos::from_millis(10_000);
 /// The state in a log, built from its blocks in order.
 #[derive(Debug)]
 pub struct Replay {
-    pub(super) store: Store,
+    store: Store,
     /// The slots that may have counters.
     pub(super) slots: SlotSet,
-    pub(super) rosters: RosterReader,
-    pub(super) departures: Vec<Departure>,
+    rosters: RosterReader,
+    departures: Vec<Departure>,
     pub(super) is_damaged: bool,
     /// `None` if the log is empty.
-    pub(super) last_record_at: Option<Timestamp>,
+    last_record_at: Option<Timestamp>,
     /// The earliest Unix time of a record.
-    pub(super) begun_at: Nanos,
+    begun_at: Nanos,
     max_bytes: u64,
     swept_at: Nanos,
     series_since_sweep: u64,
@@ -124,6 +127,27 @@ impl Replay {
         let stats = self.store.stats();
         let receipts = (self.store.receipt_memory().bytes as u64).div_ceil(BYTES_PER_SERIES);
         usize::try_from(stats.foreign + stats.tombstones + receipts).unwrap_or(usize::MAX)
+    }
+
+    /// The Unix time of the last record, or zero if the log is empty.
+    pub(super) fn stopped_at_ms(&self) -> u64 {
+        self.last_record_at.unwrap_or_default().unix.ceil_millis()
+    }
+
+    /// The cluster of the last roster, if the log has one.
+    pub(super) fn former_cluster(&self) -> Option<FormerCluster> {
+        let roster = self.rosters.latest.as_ref()?;
+        // A placement is slow to compute, and needed only for discarding counters.
+        let placement = match self.series_count() {
+            0 => Placement::new(&[]),
+            _ => roster.placement(),
+        };
+        let log_ms = self.begun_at.ceil_millis()..=self.stopped_at_ms();
+        Some(FormerCluster::new(
+            roster.manifest.clone(),
+            placement,
+            log_ms,
+        ))
     }
 
     /// Ages the counters by the time since the last record. Returns how far log time is ahead of `now`, which is this
@@ -232,7 +256,7 @@ impl Loader {
             }
             sleep(RETRY_PAUSE.into()).await;
         }
-        self.writer_state.lock().health.error = None;
+        self.writer_state.lock().health.record_load();
         self.install(replay);
         // Wake the node's background task, which continues with what was installed.
         if let Some(local) = self.local.upgrade() {

@@ -24,10 +24,10 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tollgate_telemetry::live_evictions;
 use tokio::time::{sleep, timeout_at};
 use tollgate_limit::{LimitId, Nanos, SHARD_COUNT, Series, SlotSet};
 use tollgate_store::{LimitMemory, SEND_AFTER, Store, StoreStats};
+use tollgate_telemetry::live_evictions;
 use tracing::error;
 
 use super::{
@@ -39,9 +39,9 @@ use super::{
 };
 use crate::{
     clock::{Clock as _, TokioClock},
+    fallback_counters::FallbackCounters,
     owner::LocalNode,
     persistence_state::PersistenceState,
-    
 };
 
 /// How long a change takes to reach the journal. Replication feeds the journal: it sends a change after [`SEND_AFTER`],
@@ -127,12 +127,10 @@ impl Writer {
         let journal = &self.persistence.journal;
         let idle_until = self.clock.now().saturating_add(IDLE_CHECK);
         while self.state.lock().final_changes.is_none() {
-            let write_at = if self.is_snapshot_urgent() {
-                self.backoff.retry_at
-            } else {
-                let journal_due = journal.due(self.max_journal_wait);
-                journal_due.unwrap_or(idle_until).max(self.backoff.retry_at)
-            };
+            let write_at = self.backoff.delay(match self.is_snapshot_urgent() {
+                true => Nanos::ZERO,
+                false => journal.due(self.max_journal_wait).unwrap_or(idle_until),
+            });
             if write_at <= self.clock.now() {
                 return;
             }
@@ -216,8 +214,7 @@ impl Writer {
             health.record_failure(error.to_string());
             self.has_gap = true;
             self.backoff.handle_failure(now);
-        } else if !self.has_gap && health.error.is_some() {
-            health.record_repair(now);
+        } else if !self.has_gap && health.record_repair(now) {
             self.backoff.handle_repair();
         }
     }
@@ -358,8 +355,28 @@ pub(super) enum OldLog {
 /// The last changes of a node that has stopped deciding checks.
 #[derive(Debug)]
 pub(super) struct FinalChanges {
-    pub(super) stopped_at: Nanos,
-    pub(super) series: Vec<Series>,
+    stopped_at: Nanos,
+    series: Vec<Series>,
+}
+
+impl FinalChanges {
+    /// Stops the node's decisions, and collects the store's last changes and all of `fallback`. The unchanged counters
+    /// have already been saved.
+    pub(super) fn collect(local: &LocalNode, fallback: &FallbackCounters) -> Self {
+        let all_slots = SlotSet::all();
+        local.store.close(&all_slots);
+        let now = local.clock.now();
+        let mut series = Vec::new();
+        let (include_unchanged, max_changes) = (false, usize::MAX);
+        local
+            .store
+            .seal(now, &all_slots, include_unchanged, &mut series);
+        fallback.withdraw(now, &all_slots, max_changes, &mut series);
+        Self {
+            stopped_at: now,
+            series,
+        }
+    }
 }
 
 /// Compares the size of the log with that of the store, to decide when a snapshot is worth its cost.

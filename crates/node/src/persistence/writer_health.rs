@@ -2,6 +2,7 @@
 
 use std::iter;
 
+use tollgate_cluster::report::PersistenceReport;
 use tollgate_limit::Nanos;
 use tracing::{error, info};
 
@@ -19,7 +20,7 @@ const FINAL_WRITE_PAUSE: Nanos = Nanos::from_millis(500);
 pub(super) struct Backoff {
     /// The last pause; zero while saving works.
     pause: Nanos,
-    pub(super) retry_at: Nanos,
+    retry_at: Nanos,
 }
 
 impl Backoff {
@@ -27,6 +28,11 @@ impl Backoff {
         let doubled = self.pause.saturating_add(self.pause);
         self.pause = doubled.clamp(MIN_BACKOFF, MAX_BACKOFF);
         self.retry_at = now.saturating_add(self.pause);
+    }
+
+    /// When a write that is due at `due` may start.
+    pub(super) fn delay(&self, due: Nanos) -> Nanos {
+        due.max(self.retry_at)
     }
 
     pub(super) const fn handle_repair(&mut self) {
@@ -42,12 +48,12 @@ pub(super) fn final_attempts() -> impl Iterator<Item = Option<Nanos>> {
 /// Whether saving works, for the node's status and metrics.
 #[derive(Debug, Default)]
 pub(super) struct WriterHealth {
-    pub(super) last_write: Option<Nanos>,
+    last_write: Option<Nanos>,
     /// Why changes are not being saved.
-    pub(super) error: Option<String>,
-    pub(super) failures: u64,
+    error: Option<String>,
+    failures: u64,
     /// The space that the storage uses.
-    pub(super) bytes: u64,
+    bytes: u64,
     /// When the current write last made progress; `None` while the writer is idle.
     busy_since: Option<Nanos>,
 }
@@ -84,11 +90,31 @@ impl WriterHealth {
         self.error = Some(error);
     }
 
-    /// Records that the log is complete again after a failure.
-    pub(super) fn record_repair(&mut self, now: Nanos) {
-        info!("saving counters again");
+    /// Records that the log is complete. Returns whether that ends a failure.
+    pub(super) fn record_repair(&mut self, now: Nanos) -> bool {
+        let has_failed = self.error.take().is_some();
+        if has_failed {
+            info!("saving counters again");
+            self.last_write = Some(now);
+        }
+        has_failed
+    }
+
+    /// Records that the old log has been read, which ends any failure to read it.
+    pub(super) fn record_load(&mut self) {
         self.error = None;
-        self.last_write = Some(now);
+    }
+
+    /// The report of a node whose log was whole, and whose recovery is complete.
+    pub(super) fn report(&self, now: Nanos) -> PersistenceReport {
+        PersistenceReport {
+            last_write_age: self.last_write.map(|at| now.saturating_sub(at).into()),
+            error: self.error.clone(),
+            failures: self.failures,
+            bytes: self.bytes,
+            damaged: false,
+            incomplete: false,
+        }
     }
 
     /// Counts a stalled write as a failure, once. The node calls this, because the writer is blocked on the disk.

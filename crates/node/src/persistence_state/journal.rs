@@ -13,7 +13,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tollgate_limit::{Algorithm, CounterKind, Nanos, Series};
+use tollgate_limit::{Algorithm, CounterKind, Nanos, Rule, Series};
 use tollgate_wire::replica::saved::{Record, Timestamp};
 use tracing::error;
 
@@ -30,7 +30,7 @@ const MAX_BYTES: usize = 32 << 20;
 /// A buffer of records, filled by replication and drained by the writer.
 #[derive(Debug)]
 pub(crate) struct Journal {
-    pub(crate) filter: SaveFilter,
+    filter: SaveFilter,
     /// Wakes the writer, the task that saves the records to the log on disk.
     pub(crate) wake: Notify,
     clock: TokioClock,
@@ -42,11 +42,11 @@ pub(crate) struct Journal {
 
 /// Which counters are saved, besides bans.
 #[derive(Debug)]
-pub(crate) struct SaveFilter {
-    pub(crate) min_window: Nanos,
+struct SaveFilter {
+    min_window: Nanos,
     /// A special counter marks a receipt as used. These are the algorithms of those counters, which are saved however
     /// short their window is, or a restart would allow a second refund.
-    pub(crate) receipts: Vec<Algorithm>,
+    receipts: Vec<Algorithm>,
 }
 
 #[derive(Debug, Default)]
@@ -54,13 +54,13 @@ pub(crate) struct Pending {
     pub(crate) blocks: Vec<Vec<u8>>,
     pub(crate) bytes: usize,
     /// When the oldest record was added.
-    pub(crate) since: Option<Nanos>,
+    since: Option<Nanos>,
     /// Whether changes were dropped, so that the log needs a snapshot.
     pub(crate) has_overflowed: bool,
 }
 
 impl SaveFilter {
-    pub(crate) fn includes(&self, algorithm: &Algorithm) -> bool {
+    fn includes(&self, algorithm: &Algorithm) -> bool {
         // A saved permit would outlive a release that came during the restart.
         let is_permit = matches!(algorithm, Algorithm::Concurrency(_));
         (algorithm.window().span() >= self.min_window && !is_permit)
@@ -69,14 +69,23 @@ impl SaveFilter {
 }
 
 impl Journal {
-    pub(crate) fn new(filter: SaveFilter, clock: TokioClock) -> Self {
+    pub(crate) fn new(min_window: Nanos, receipt_rules: &[Rule], clock: TokioClock) -> Self {
+        let receipts = receipt_rules.iter().map(|rule| rule.algorithm).collect();
         Self {
-            filter,
+            filter: SaveFilter {
+                min_window,
+                receipts,
+            },
             wake: Notify::new(),
             clock,
             offset: AtomicU64::new(0),
             pending: Mutex::default(),
         }
+    }
+
+    /// Whether anything of this rule is saved. Bans always are.
+    pub(crate) fn saves(&self, rule: &Rule) -> bool {
+        self.filter.includes(&rule.algorithm) || rule.ban.is_some()
     }
 
     /// Sets the offset of log time, which is known once the old log has been read, and corrects the earlier records.
