@@ -53,8 +53,7 @@ use self::{
     publisher::Published,
 };
 use crate::{
-    config::{ControlHost, NodeConfig},
-    seeds::Resolve,
+    config::{ControlHost, NodeConfig, Surroundings},
     transport::{DialError, NodeConnection, Transport},
     view::{View, ViewStamp},
     watch,
@@ -96,28 +95,22 @@ impl<F: Fn(&NodeId) -> Option<Nanos> + Send + Sync + 'static> LastHeard for F {
 }
 
 /// The inputs of [`Control::start`].
-pub struct ControlStart {
+pub struct ControlStart<'a> {
     /// The node's settings.
-    pub config: Arc<NodeConfig>,
+    pub config: &'a NodeConfig,
     /// This node, from [`first_identity`].
     pub identity: Identity,
     /// The QUIC endpoint.
     pub transport: Arc<Transport>,
     /// Accepted gossip connections.
     pub accepted: mpsc::Receiver<NodeConnection>,
-    /// The node's clock.
-    pub clock: crate::clock::TokioClock,
-    /// The seed of the control task's random number generator, unrelated to seed addresses.
-    pub seed: u64,
-    /// Where the control task runs.
-    pub host: ControlHost,
-    /// Looks up the names of seeds.
-    pub resolver: Arc<dyn Resolve>,
+    /// The clock, the random seed, the DNS resolver, and where the control task runs.
+    pub surroundings: &'a Surroundings,
     /// The data plane's evidence about peers.
     pub last_heard: Arc<dyn LastHeard>,
 }
 
-impl std::fmt::Debug for ControlStart {
+impl std::fmt::Debug for ControlStart<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ControlStart")
             .field("identity", &self.identity)
@@ -165,18 +158,18 @@ impl Control {
     ///
     /// # Errors
     /// [`ControlError`]: nothing was started.
-    pub fn start(start: ControlStart) -> Result<Self, ControlError> {
+    pub fn start(start: ControlStart<'_>) -> Result<Self, ControlError> {
         Self::start_with(start, None, false)
     }
 
     /// As [`start`](Self::start). `dns_ttl` is the maximum age of a cached DNS answer for the seeds' names.
     /// A node that `was_active` at this place does not wait for such answers to expire.
     pub(crate) fn start_with(
-        start: ControlStart,
+        start: ControlStart<'_>,
         dns_ttl: Option<Duration>,
         was_active: bool,
     ) -> Result<Self, ControlError> {
-        let host = start.host;
+        let host = start.surroundings.control;
         let tasks = start.transport.activity.tasks.clone();
         let (commands_tx, commands) = mpsc::channel(COMMAND_QUEUE);
         let new_ip = watch::Sender::new(start.identity.address().ip());

@@ -36,6 +36,7 @@ use super::{
 };
 use crate::{
     clock::{Clock as _, TokioClock},
+    config::Surroundings,
     transport::{NodeConnection, close::CloseCode},
     view::ViewStamp,
     watch,
@@ -87,34 +88,30 @@ enum Wake {
 
 impl Driver {
     pub(super) fn new(
-        start: ControlStart,
+        start: ControlStart<'_>,
         dns_ttl: Option<Nanos>,
         commands: mpsc::Receiver<Command>,
         new_ip: watch::Receiver<IpAddr>,
     ) -> (Self, Published) {
-        let now = start.clock.now();
+        let Surroundings { clock, seed, .. } = start.surroundings;
+        let now = clock.now();
         let (events_tx, events) = mpsc::channel(EVENT_QUEUE);
         let fingerprint = cluster_fingerprint(&start.config.cluster, &start.config.hash_key);
         // Inverting the bits gives two independent generators from one random seed.
-        let swim_random = StdRng::seed_from_u64(start.seed);
-        let discovery_random = StdRng::seed_from_u64(!start.seed);
-        let round_io = RoundIo {
-            transport: start.transport.clone(),
-            resolver: start.resolver,
-            fingerprint,
-            events: events_tx.clone(),
-        };
+        let swim_random = StdRng::seed_from_u64(*seed);
+        let discovery_random = StdRng::seed_from_u64(!seed);
+        let round_io = RoundIo::new(&start, fingerprint, events_tx.clone());
         let local = LocalMember::new(
             start.identity,
-            Discovery::new(now, &start.config, dns_ttl, round_io, discovery_random),
+            Discovery::new(now, start.config, dns_ttl, round_io, discovery_random),
             Pool::new(start.transport.clone(), events_tx.clone()),
             start.last_heard,
-            start.clock.clone(),
+            clock.clone(),
             swim_random,
         );
         let (publisher, published) = Publisher::new(&local.membership);
         let driver = Self {
-            clock: start.clock,
+            clock: clock.clone(),
             commands,
             new_ip,
             accepted: start.accepted,

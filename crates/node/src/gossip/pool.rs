@@ -44,12 +44,8 @@ use crate::{
 const MAX_DIALS: usize = 64;
 /// Once this many peers are connected or being dialled, an update does not dial a further one.
 const ENOUGH_PEERS_FOR_UPDATES: usize = 12;
-/// The pause after a dial that was refused or failed.
-const REDIAL_PAUSE: Nanos = Nanos::from_millis(500);
 /// How often replaced connections are closed and unused peers forgotten.
 const SWEEP_INTERVAL: Nanos = Nanos::from_millis(1_000);
-/// How long a node without a connection is remembered.
-const FORGET_AFTER: Nanos = Nanos::from_millis(60_000);
 
 #[derive(Debug)]
 pub(super) struct Pool {
@@ -154,7 +150,7 @@ impl Pool {
             Err(error) => {
                 if let Some(peer) = self.peers.get_mut(node) {
                     peer.end_dial();
-                    peer.no_dial_before = now.saturating_add(REDIAL_PAUSE);
+                    peer.pause_dials(now);
                     // A node without a data directory restarts on its old address under a new id.
                     let is_replaced =
                         matches!(error, DialError::OtherNode { .. } | DialError::Itself);
@@ -186,7 +182,7 @@ impl Pool {
         match CloseCode::of(error) {
             Some(CloseCode::Leaving) => return last_sender,
             Some(CloseCode::Refused | CloseCode::Malformed | CloseCode::Busy) => {
-                peer.no_dial_before = now.saturating_add(REDIAL_PAUSE);
+                peer.pause_dials(now);
                 let is_expected = self.expects_refusals || may_heal(error);
                 peer.log_failure(&source.node, is_expected, error);
             }
@@ -211,9 +207,7 @@ impl Pool {
         for peer in self.peers.values() {
             peer.close_replaced(now, max_age);
         }
-        self.peers.retain(|_node, peer| {
-            peer.is_in_use() || now.saturating_sub(peer.last_used) < FORGET_AFTER
-        });
+        self.peers.retain(|_node, peer| !peer.is_obsolete(now));
     }
 
     fn resend_overdue_probes(&mut self, now: Nanos, slack: Nanos) {
@@ -297,13 +291,13 @@ impl Pool {
             < budget
     }
 
-    /// Buffers the packet for a running dial, or starts one. Drops the packet during the peer's [`REDIAL_PAUSE`], and
+    /// Buffers the packet for a running dial, or starts one. Drops the packet during the peer's pause between dials, and
     /// beyond [`MAX_DIALS`].
     fn send_after_dial(&mut self, now: Nanos, packet: Packet) {
         let dials = self.peers.values().filter(|it| it.is_dialling()).count();
         let peer = self.peers.entry(packet.to.node.clone()).or_default();
         if !peer.is_dialling() {
-            if now < peer.no_dial_before || dials >= MAX_DIALS {
+            if !peer.may_dial(now) || dials >= MAX_DIALS {
                 return;
             }
             peer.begin_dial(now);

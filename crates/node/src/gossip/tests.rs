@@ -160,14 +160,14 @@ impl TestCluster {
         let identity = first_identity(&config, BootId(surroundings.seed), &clock);
         let is_hearing = Arc::new(AtomicBool::new(false));
         let control = Control::start(ControlStart {
-            config: Arc::new(config),
+            config: &config,
             identity: identity.clone(),
             transport: transport.clone(),
             accepted: accepted.gossip,
-            clock: clock.clone(),
-            seed: surroundings.seed,
-            host: surroundings.control,
-            resolver: spec.resolver,
+            surroundings: &Surroundings {
+                resolver: spec.resolver,
+                ..surroundings
+            },
             last_heard: Arc::new({
                 let is_hearing = is_hearing.clone();
                 move |_: &NodeId| is_hearing.load(Ordering::SeqCst).then(|| clock.now())

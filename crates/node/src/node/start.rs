@@ -12,7 +12,6 @@ use std::{
 use futures_util::{FutureExt as _, future::join};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use thiserror::Error;
-use tollgate_telemetry::{limit_worths, Traffic};
 use tokio::{
     runtime::Handle,
     sync::{Mutex, Semaphore, mpsc},
@@ -20,11 +19,11 @@ use tokio::{
 use tollgate_cluster::{Zone, cluster_fingerprint};
 use tollgate_limit::{OverrideIndex, Policies, SpecError};
 use tollgate_store::StoreConfig;
+use tollgate_telemetry::{Traffic, limit_worths};
 use tollgate_wire::identity::BootId;
 
 use super::{
-    Node, relay::Relay, inspection::MAX_INSPECTIONS, maintenance, monitor::LinkEvidence,
-    router,
+    Node, inspection::MAX_INSPECTIONS, maintenance, monitor::LinkEvidence, relay::Relay, router,
 };
 use crate::{
     adjustments::{Actions, Adjuster, router::AdjustmentRouter},
@@ -42,9 +41,9 @@ use crate::{
     persistence::{Persistence, Persister},
     replication::ReplicationDriver,
     routes::RouteTable,
+    spans::Spans,
     status::StatusBoard,
     task::EssentialTasks,
-    spans::Spans,
     transport::{
         NodeConnection, Transport, TransportError,
         client_queues::{AuthorizedStream, accept_client_streams},
@@ -184,14 +183,11 @@ impl NodeSetup {
         let routes = Arc::new(RouteTable::new(identity.clone()));
         let link_evidence = LinkEvidence::new(&routes, &transport.activity, &surroundings.clock);
         let control_start = ControlStart {
-            config: Arc::new(config.clone()),
+            config,
             identity,
             transport: Arc::clone(&transport),
             accepted: accepted.gossip,
-            clock: surroundings.clock.clone(),
-            seed: surroundings.seed,
-            host: surroundings.control,
-            resolver: Arc::clone(&surroundings.resolver),
+            surroundings,
             last_heard: Arc::new(link_evidence),
         };
         let control = Control::start_with(control_start, self.dns_ttl, self.was_active)?;

@@ -26,7 +26,7 @@ use super::{
 use crate::{
     config::Seed,
     gossip::{
-        Event, Lookup, RoundProgress,
+        ControlStart, Event, Lookup, RoundProgress,
         identity::is_too_old,
         list_transfer::{self, FetchError, MemberList},
     },
@@ -295,14 +295,27 @@ impl Rounds {
 /// The I/O of a round. Each result goes to the gossip loop as an event. Every step has a timeout, so a round ends.
 #[derive(Clone, Debug)]
 pub(in crate::gossip) struct RoundIo {
-    pub(in crate::gossip) transport: Arc<Transport>,
-    pub(in crate::gossip) resolver: Arc<dyn Resolve>,
+    transport: Arc<Transport>,
+    resolver: Arc<dyn Resolve>,
     /// The hash of the cluster's settings, which both sides must share.
-    pub(in crate::gossip) fingerprint: u64,
-    pub(in crate::gossip) events: mpsc::Sender<Event>,
+    fingerprint: u64,
+    events: mpsc::Sender<Event>,
 }
 
 impl RoundIo {
+    pub(in crate::gossip) fn new(
+        start: &ControlStart<'_>,
+        fingerprint: u64,
+        events: mpsc::Sender<Event>,
+    ) -> Self {
+        Self {
+            transport: Arc::clone(&start.transport),
+            resolver: Arc::clone(&start.surroundings.resolver),
+            fingerprint,
+            events,
+        }
+    }
+
     /// Waits for the lookups of all seeds that are names, at once.
     async fn await_lookups(self, round: u64, lookups: BTreeMap<usize, NameLookup>) {
         let lookups = lookups.into_iter().map(|(seed_index, lookup)| {

@@ -22,15 +22,19 @@ use crate::{
 /// The most connections of one kind to one peer. A further one evicts the least recently active.
 const MAX_CONNECTIONS: usize = 3;
 const MAX_BUFFERED: usize = 32;
+/// The pause after a dial that was refused or failed.
+const REDIAL_PAUSE: Nanos = Nanos::from_millis(500);
+/// How long a node without a connection is remembered.
+const FORGET_AFTER: Nanos = Nanos::from_millis(60_000);
 
 #[derive(Debug, Default)]
 pub(super) struct Peer {
     connections: Vec<OpenConnection>,
     dial: Option<Dial>,
     unanswered_probe: Option<SentProbe>,
-    pub(super) no_dial_before: Nanos,
+    no_dial_before: Nanos,
     pub(super) last_heard: Option<Nanos>,
-    pub(super) last_used: Nanos,
+    last_used: Nanos,
     /// Whether a failure has been logged as a warning since the last successful connection.
     has_warned: bool,
 }
@@ -150,8 +154,18 @@ impl Peer {
         }
     }
 
-    pub(super) const fn is_in_use(&self) -> bool {
-        !self.connections.is_empty() || self.is_dialling()
+    /// Whether the pool can forget this peer.
+    pub(super) fn is_obsolete(&self, now: Nanos) -> bool {
+        let is_in_use = !self.connections.is_empty() || self.is_dialling();
+        !is_in_use && now.saturating_sub(self.last_used) >= FORGET_AFTER
+    }
+
+    pub(super) const fn pause_dials(&mut self, now: Nanos) {
+        self.no_dial_before = now.saturating_add(REDIAL_PAUSE);
+    }
+
+    pub(super) fn may_dial(&self, now: Nanos) -> bool {
+        now >= self.no_dial_before
     }
 
     pub(super) fn can_send(&self) -> bool {
