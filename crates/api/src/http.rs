@@ -13,6 +13,9 @@ mod config;
 mod connection;
 #[cfg(feature = "http")]
 mod dispatch;
+mod endpoint;
+#[cfg(feature = "all-protocols")]
+mod openapi;
 mod request;
 mod response;
 mod routes;
@@ -39,6 +42,7 @@ pub(crate) use self::routes::check_request::{
 #[cfg(feature = "http")]
 pub use self::{dispatch::Http, server::Multiplexed};
 use self::{
+    endpoint::{Endpoint, RequestTally},
     request::BodyLimits,
     response::{ResponseBody, problem::Problem},
     routes::check::CheckContext,
@@ -46,7 +50,6 @@ use self::{
     withdrawal::OnClose,
 };
 use crate::{
-    endpoint::{Endpoint, RequestTally},
     front_end::{Origin, Pacer, Protocol, ProtocolTally},
     limiter::Limiter,
     token::TokenSet,

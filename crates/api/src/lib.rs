@@ -26,7 +26,6 @@ use tollgate_no_schema as _;
 pub mod body;
 mod client_stream;
 pub mod duration;
-mod endpoint;
 #[cfg(feature = "all-protocols")]
 pub mod envoy;
 mod envoy_headers;
@@ -42,8 +41,6 @@ mod http;
 mod limiter;
 #[cfg(feature = "http")]
 mod metrics;
-#[cfg(feature = "all-protocols")]
-mod openapi;
 mod operator;
 mod pause;
 mod receipts;

@@ -9,9 +9,14 @@ use std::sync::Arc;
 
 use http::{HeaderMap, Request, StatusCode, Uri, header, uri::Authority};
 
-use super::{HttpConfig, Shared, request::has_header, response::problem::Problem, scope::Scope};
-use crate::{
+use super::{
+    HttpConfig, Shared,
     endpoint::{Access, Endpoint},
+    request::has_header,
+    response::problem::Problem,
+    scope::Scope,
+};
+use crate::{
     front_end::{Origin, Reach},
     token::{Grant, Role, TokenSet, bearer},
 };

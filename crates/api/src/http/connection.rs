@@ -42,12 +42,12 @@ use self::{
 };
 use super::{
     Http,
+    endpoint::Endpoint,
     request::{MAX_DRAINED, head, read_to_keep},
     response::{ResponseBody, problem::Problem},
     withdrawal::{self, OnClose, Withdrawal, respond_unless_reset},
 };
 use crate::{
-    endpoint::Endpoint,
     front_end::{
         Authentication, ByteStream, FREE_BYTES, HTTP2_STREAM_WINDOW, Origin, Stage,
         close_in_stages, tls,

@@ -29,6 +29,7 @@ use tracing::warn;
 use super::{
     HttpConfig, Shared,
     auth::{self, Caller},
+    endpoint::{Endpoint, RequestTally},
     request::{self, IncomingBody, Wait, head},
     response::{ResponseBody, problem::Problem},
     routes::{
@@ -39,7 +40,6 @@ use super::{
     withdrawal::{self, OnClose},
 };
 use crate::{
-    endpoint::{Endpoint, RequestTally},
     front_end::{Origin, Pacer, ProtocolTally},
     limiter::Limiter,
     metrics::Scrapes,

@@ -15,12 +15,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use super::{
     Http, HttpConfig,
     connection::{self, budget::ResponseBudget},
+    endpoint::Endpoint,
     request::{BodyError, head},
     response::{ResponseBody, problem::Problem},
     withdrawal::OnClose,
 };
 use crate::{
-    endpoint::Endpoint,
     front_end::{BudgetExhausted, ByteStream, FrontEnd, Origin, RequestBudget, Stage},
     limiter::Limiter,
     operator::Operator,

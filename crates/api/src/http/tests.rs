@@ -37,12 +37,11 @@ use serde_json::Value;
 use tollgate_limit::Receipt;
 use tollgate_wire::receipt;
 
-use super::{Http, HttpConfig, withdrawal::OnClose};
+use super::{Http, HttpConfig, openapi::conformance, withdrawal::OnClose};
 use crate::{
     fakes::{FakeLimiter, FakeOperator},
     front_end::{Origin, Reach},
     limiter::Limiter as _,
-    openapi::conformance,
     token::{Grant, Role, Token, TokenSet},
 };
 

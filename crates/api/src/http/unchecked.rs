@@ -9,13 +9,11 @@ use serde::{Deserialize, de::IgnoredAny};
 use tollgate_limit::DEFAULT_POLICY;
 
 use super::{
+    endpoint::{Endpoint, MAX_UNCHECKED},
     request::has_header,
     response::{ResponseBody, problem::Problem},
 };
-use crate::{
-    endpoint::{Endpoint, MAX_UNCHECKED},
-    limiter::Limiter,
-};
+use crate::limiter::Limiter;
 
 static UNCHECKED: HeaderName = HeaderName::from_static("tollgate-unchecked");
 static UNDELIVERED: HeaderName = HeaderName::from_static("tollgate-undelivered");

@@ -28,7 +28,7 @@ use tokio::{runtime::Handle, time::sleep};
 use tollgate_limit::{Decision, Nanos};
 
 use super::{request::discard, response::problem::Problem};
-use crate::{endpoint::CALLER_GONE, limiter::Limiter};
+use crate::{http::endpoint::CALLER_GONE, limiter::Limiter};
 
 /// A response repeats the request's header, to say that this node supports it.
 pub(super) static HEADER: HeaderName = HeaderName::from_static("tollgate-withdraw");

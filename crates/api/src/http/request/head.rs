@@ -10,9 +10,11 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, h
 use hyper::body::Body;
 
 use crate::{
-    endpoint::Endpoint,
     front_end::{BudgetExhausted, FREE_BYTES, RequestBudget},
-    http::response::{ResponseBody, problem::Problem},
+    http::{
+        endpoint::Endpoint,
+        response::{ResponseBody, problem::Problem},
+    },
 };
 
 /// A head with more lines needs a reservation, however short they are.

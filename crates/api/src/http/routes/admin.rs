@@ -8,11 +8,11 @@ use tollgate_cluster::ForgetError;
 use tollgate_limit::NodeId;
 
 use crate::{
-    endpoint::Endpoint,
     http::{
         Shared,
         audit::{self, Action, Change},
         auth::Caller,
+        endpoint::Endpoint,
         response::{
             JSON,
             problem::{Problem, boxed},

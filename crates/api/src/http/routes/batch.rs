@@ -14,11 +14,11 @@ use tollgate_limit::Call;
 
 use super::{check, check_request};
 use crate::{
-    endpoint::Endpoint,
     fault::Fault,
     http::{
         Shared,
         auth::Caller,
+        endpoint::Endpoint,
         request::IncomingBody,
         response::{ResponseBody, number, problem::Problem, text},
         unchecked::NamedPolicies,

@@ -34,11 +34,11 @@ use tollgate_wire::client::FIELDS_HEADER;
 
 use self::start::{Incomplete, StartedRequest, Terms};
 use crate::{
-    endpoint::Endpoint,
     fault::Fault,
     http::{
         Shared,
         auth::{Caller, PROXY_TOKEN},
+        endpoint::Endpoint,
         request::{
             IncomingBody, attributes::canonical, check::blame_algorithm, field, inline,
             json::Value, json_body, not_parsed,

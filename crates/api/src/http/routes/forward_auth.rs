@@ -20,11 +20,11 @@ use tollgate_limit::{
 };
 
 use crate::{
-    endpoint::Endpoint,
     fault::Fault,
     http::{
         HttpConfig,
         auth::{PROXY_TOKEN, authorize_proxy},
+        endpoint::Endpoint,
         request::{self, trace_of},
         response::{
             ResponseBody, TEXT,

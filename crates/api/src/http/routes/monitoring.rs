@@ -94,7 +94,7 @@ pub(super) async fn metrics<L: Limiter, O: Operator>(
 /// `GET /openapi.json`.
 #[cfg(feature = "all-protocols")]
 pub(super) async fn openapi() -> Response {
-    let mut response = Response::new(Body::from(crate::openapi::DOCUMENT.clone()));
+    let mut response = Response::new(Body::from(crate::http::openapi::DOCUMENT.clone()));
     response.headers_mut().insert(CONTENT_TYPE, JSON);
     std::future::ready(response).await
 }

@@ -22,12 +22,12 @@ use tollgate_limit::{
 
 use super::admin::no_content;
 use crate::{
-    endpoint::Endpoint,
     fault::Fault,
     http::{
         Shared,
         audit::{self, Action, Change},
         auth::Caller,
+        endpoint::Endpoint,
         request::{self, IncomingBody},
         response::{
             JSON, WARNING,

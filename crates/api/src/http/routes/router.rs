@@ -15,9 +15,9 @@ use super::absent::openapi;
 use super::monitoring::openapi;
 use super::{adjust, admin, envoy, explain, inspection, keys, monitoring, overrides, switches};
 use crate::{
-    endpoint::Endpoint,
     http::{
         Shared,
+        endpoint::Endpoint,
         response::{
             ResponseBody,
             problem::{Problem, boxed},

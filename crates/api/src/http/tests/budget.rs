@@ -13,9 +13,8 @@ use super::{Tester, sockets::BODY};
 use crate::{
     fakes::FakeLimiter,
     front_end::{Origin, RequestBudget},
-    http::HttpConfig,
     http::withdrawal::OnClose,
-    openapi::conformance::assert_documented,
+    http::{HttpConfig, openapi::conformance::assert_documented},
 };
 
 /// Sends a check and `padding` spaces in two chunks, and returns the status.

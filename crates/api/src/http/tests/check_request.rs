@@ -6,8 +6,7 @@ use tollgate_limit::LimitSpec;
 use super::{TestResponse, Tester};
 use crate::{
     fakes::{FakeLimiter, spec},
-    http::HttpConfig,
-    openapi::conformance::violations,
+    http::{HttpConfig, openapi::conformance::violations},
 };
 
 /// Policies whose limits admit one request for each value.

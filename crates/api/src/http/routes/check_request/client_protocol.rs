@@ -10,7 +10,9 @@ use tollgate_wire::client::{
 
 use super::{DescribedRequest, Fields, Incomplete, Text, respond, start::StartedRequest};
 use crate::{
-    endpoint::MAX_UNCHECKED, http::withdrawal::OnClose, limiter::Limiter, refusal::Complaint,
+    http::{endpoint::MAX_UNCHECKED, withdrawal::OnClose},
+    limiter::Limiter,
+    refusal::Complaint,
 };
 
 /// A request, its response's status, the fields that it holds, its middleware's declarations, and its wait.

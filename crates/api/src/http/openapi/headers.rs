@@ -3,7 +3,7 @@
 use utoipa::openapi::{Header, ObjectBuilder, RefOr, Type};
 
 use super::endpoints::{Endpoint, ResponseKind};
-use crate::endpoint::Endpoint as Route;
+use crate::http::endpoint::Endpoint as Route;
 
 /// The headers that a response of `endpoint` can have. `status` is a code, or a class such as `4XX`.
 pub(super) fn of(endpoint: &Endpoint, status: &str) -> Vec<(String, RefOr<Header>)> {

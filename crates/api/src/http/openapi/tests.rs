@@ -11,9 +11,8 @@ use super::{
     descriptions,
 };
 use crate::{
-    endpoint::Endpoint,
     fakes::{ALLOWED, REFUSED},
-    http::tests::Tester,
+    http::{endpoint::Endpoint, tests::Tester},
 };
 
 fn names(value: &Value) -> BTreeSet<String> {

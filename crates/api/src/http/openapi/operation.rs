@@ -20,7 +20,7 @@ use super::{
     requests::Attribute,
     responses,
 };
-use crate::endpoint::{self, Access, MAX_UNCHECKED};
+use crate::http::endpoint::{self, Access, MAX_UNCHECKED};
 
 const JSON: &str = "application/json";
 const PROBLEM: &str = "application/problem+json";
