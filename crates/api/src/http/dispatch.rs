@@ -267,7 +267,7 @@ impl<L: Limiter, O: Operator> Http<L, O> {
             let refusing = head::refuse(request, shared.config.body_timeout);
             return Dispatch::Other(Box::pin(refusing));
         }
-        // A route that the access table lacks is not served.
+        // A path that the table lacks has no access rule.
         if endpoint == Endpoint::Unknown {
             return Dispatch::rejected(unknown_path().into_response(), request);
         }

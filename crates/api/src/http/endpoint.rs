@@ -1,4 +1,5 @@
-//! The endpoints of the HTTP API, the role that each requires, and counts of responses by endpoint and status.
+//! Finds and classifies a request's endpoint, and counts responses by endpoint and status. The
+//! [table](super::routes::table) lists the endpoints.
 //!
 //! Invariant: the set of metric series is fixed, so no request can add one.
 
@@ -6,55 +7,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use http::StatusCode;
 
+pub(crate) use super::routes::table::Endpoint;
 use crate::token::Role;
 
 /// The largest count in `Tollgate-Unchecked` or `Tollgate-Undelivered`.
 pub(crate) const MAX_UNCHECKED: u32 = 1_000_000_000;
 /// The status of a check that was withdrawn before it was decided. nginx uses it for the same event.
 pub(crate) const CALLER_GONE: u16 = 499;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Endpoint {
-    Check,
-    Checks,
-    Explain,
-    ForwardAuth,
-    CheckRequest,
-    Reserve,
-    Settle,
-    Refund,
-    Report,
-    Acquire,
-    Release,
-    Renew,
-    Pause,
-    Cluster,
-    Traffic,
-    ClusterTraffic,
-    ClusterWarnings,
-    ClusterEvents,
-    ClusterTenants,
-    ClusterTap,
-    Usage,
-    Policies,
-    Keys,
-    Members,
-    Overrides,
-    /// One override, by its id.
-    Override,
-    KillSwitch,
-    ShadowSwitch,
-    EnvoyJson,
-    Healthcheck,
-    Livez,
-    Readyz,
-    Metrics,
-    OpenApi,
-    /// The status page and its assets.
-    Page,
-    /// Any other path.
-    Unknown,
-}
 
 /// Who may call an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,104 +36,17 @@ impl Access {
 }
 
 impl Endpoint {
-    pub(crate) const ALL: [Self; 36] = [
-        Self::Check,
-        Self::Checks,
-        Self::Explain,
-        Self::ForwardAuth,
-        Self::CheckRequest,
-        Self::Reserve,
-        Self::Settle,
-        Self::Refund,
-        Self::Report,
-        Self::Acquire,
-        Self::Release,
-        Self::Renew,
-        Self::Pause,
-        Self::Cluster,
-        Self::Traffic,
-        Self::ClusterTraffic,
-        Self::ClusterWarnings,
-        Self::ClusterEvents,
-        Self::ClusterTenants,
-        Self::ClusterTap,
-        Self::Usage,
-        Self::Policies,
-        Self::Keys,
-        Self::Members,
-        Self::Overrides,
-        Self::Override,
-        Self::KillSwitch,
-        Self::ShadowSwitch,
-        Self::EnvoyJson,
-        Self::Healthcheck,
-        Self::Livez,
-        Self::Readyz,
-        Self::Metrics,
-        Self::OpenApi,
-        Self::Page,
-        Self::Unknown,
-    ];
-
     /// The endpoint that serves `path`.
     pub(crate) fn of(path: &str) -> Self {
-        let known = Self::ALL
-            .into_iter()
-            .find(|endpoint| endpoint.path() == path);
-        known.unwrap_or_else(|| {
-            if path.starts_with(Self::ForwardAuth.path()) {
-                Self::ForwardAuth
-            } else if path.starts_with(Self::Members.path()) {
-                Self::Members
-            } else if path.starts_with(Self::Override.path()) {
-                Self::Override
-            } else if path.starts_with("/page.") {
-                Self::Page
-            } else {
-                Self::Unknown
-            }
-        })
-    }
-
-    /// The access table, from which authorization and the OpenAPI document follow. `is_safe` tells whether the
-    /// request's method only reads. The role `check` is required only with `http.require_token`.
-    pub(crate) const fn access(self, is_safe: bool) -> Access {
-        match self {
-            // An unknown path never reaches a handler.
-            Self::Healthcheck
-            | Self::Livez
-            | Self::Readyz
-            | Self::Metrics
-            | Self::OpenApi
-            | Self::Page
-            | Self::Unknown => Access::Open,
-            Self::Check | Self::Checks | Self::Explain | Self::ForwardAuth | Self::CheckRequest => {
-                Access::Scoped(Role::Check)
-            }
-            // The handler requires the role `service` for a refund that no limit asks for.
-            Self::Refund | Self::Report | Self::Release | Self::Renew => {
-                Access::Scoped(Role::Check)
-            }
-            Self::EnvoyJson => Access::Unscoped(Role::Check),
-            Self::Reserve | Self::Settle | Self::Acquire | Self::Pause => {
-                Access::Scoped(Role::Service)
-            }
-            Self::Cluster
-            | Self::Traffic
-            | Self::ClusterTraffic
-            | Self::ClusterWarnings
-            | Self::ClusterEvents
-            | Self::ClusterTenants
-            | Self::ClusterTap
-            | Self::Usage
-            | Self::Policies
-            | Self::Keys
-            | Self::Overrides
-            | Self::Override => Access::Scoped(if is_safe { Role::Read } else { Role::Operator }),
-            Self::Members | Self::KillSwitch | Self::ShadowSwitch => {
-                Access::Unscoped(Role::Operator)
-            }
-        }
+        let is_exact = |endpoint: &Self| endpoint.path() == path;
+        let is_below = |endpoint: &Self| match endpoint.path() {
+            "/" => path.starts_with("/page."),
+            prefix => prefix.ends_with('/') && path.starts_with(prefix),
+        };
+        let exact = Self::ALL.into_iter().find(is_exact);
+        exact
+            .or_else(|| Self::ALL.into_iter().find(is_below))
+            .unwrap_or(Self::Unknown)
     }
 
     /// Whether health checks call this endpoint.
@@ -215,90 +87,6 @@ impl Endpoint {
                 self,
                 Self::ForwardAuth | Self::CheckRequest | Self::Readyz | Self::Healthcheck
             ),
-        }
-    }
-
-    /// The endpoint's path, or the common prefix of its paths. Empty for [`Self::Unknown`].
-    pub(crate) const fn path(self) -> &'static str {
-        match self {
-            Self::Check => "/v1/check",
-            Self::Checks => "/v1/checks",
-            Self::Explain => "/v1/explain",
-            Self::ForwardAuth => "/v1/forward-auth/",
-            Self::CheckRequest => "/v1/check-request",
-            Self::Reserve => "/v1/reserve",
-            Self::Settle => "/v1/settle",
-            Self::Refund => "/v1/refund",
-            Self::Report => "/v1/report",
-            Self::Acquire => "/v1/acquire",
-            Self::Release => "/v1/release",
-            Self::Renew => "/v1/renew",
-            Self::Pause => "/v1/pause",
-            Self::Cluster => "/v1/cluster",
-            Self::Traffic => "/v1/traffic",
-            Self::ClusterTraffic => "/v1/cluster/traffic",
-            Self::ClusterWarnings => "/v1/cluster/warnings",
-            Self::ClusterEvents => "/v1/cluster/events",
-            Self::ClusterTenants => "/v1/cluster/tenants",
-            Self::ClusterTap => "/v1/cluster/tap",
-            Self::Usage => "/v1/usage",
-            Self::Policies => "/v1/policies",
-            Self::Keys => "/v1/keys",
-            Self::Members => "/v1/members/",
-            Self::Overrides => "/v1/overrides",
-            Self::Override => "/v1/overrides/",
-            Self::KillSwitch => "/v1/switches/kill",
-            Self::ShadowSwitch => "/v1/switches/shadow",
-            Self::EnvoyJson => "/json",
-            Self::Healthcheck => "/healthcheck",
-            Self::Livez => "/livez",
-            Self::Readyz => "/readyz",
-            Self::Metrics => "/metrics",
-            Self::OpenApi => "/openapi.json",
-            Self::Page => "/",
-            Self::Unknown => "",
-        }
-    }
-
-    /// The value of the `call` label in metrics.
-    pub(crate) const fn label(self) -> &'static str {
-        match self {
-            Self::Check => "check",
-            Self::Checks => "checks",
-            Self::Explain => "explain",
-            Self::ForwardAuth => "forward_auth",
-            Self::CheckRequest => "check_request",
-            Self::Reserve => "reserve",
-            Self::Settle => "settle",
-            Self::Refund => "refund",
-            Self::Report => "report",
-            Self::Acquire => "acquire",
-            Self::Release => "release",
-            Self::Renew => "renew",
-            Self::Pause => "pause",
-            Self::Cluster => "cluster",
-            Self::Traffic => "traffic",
-            Self::ClusterTraffic => "cluster_traffic",
-            Self::ClusterWarnings => "cluster_warnings",
-            Self::ClusterEvents => "cluster_events",
-            Self::ClusterTenants => "cluster_tenants",
-            Self::ClusterTap => "cluster_tap",
-            Self::Usage => "usage",
-            Self::Policies => "policies",
-            Self::Keys => "keys",
-            Self::Members => "members",
-            Self::Overrides => "overrides",
-            Self::Override => "override",
-            Self::KillSwitch => "kill_switch",
-            Self::ShadowSwitch => "shadow_switch",
-            Self::EnvoyJson => "envoy_json",
-            Self::Healthcheck => "healthcheck",
-            Self::Livez => "livez",
-            Self::Readyz => "readyz",
-            Self::Metrics => "metrics",
-            Self::OpenApi => "openapi",
-            Self::Page => "page",
-            Self::Unknown => "unknown",
         }
     }
 }
@@ -353,8 +141,6 @@ impl RequestTally {
     }
 
     fn row(&self, endpoint: Endpoint) -> Option<&[AtomicU64; STATUSES.len()]> {
-        let mut rows = self.0.iter().zip(Endpoint::ALL);
-        rows.find(|(_, known)| *known == endpoint)
-            .map(|(row, _)| row)
+        self.0.get(endpoint as usize)
     }
 }

@@ -9,14 +9,14 @@
 #[cfg(test)]
 pub(crate) mod conformance;
 mod constraints;
-mod descriptions;
-mod endpoints;
-mod envoy;
+pub(super) mod descriptions;
+pub(super) mod envoy;
 mod headers;
-mod operation;
-mod overrides;
-mod requests;
-mod responses;
+pub(super) mod operation;
+pub(super) mod overrides;
+pub(super) mod parameters;
+pub(super) mod requests;
+pub(super) mod responses;
 #[cfg(test)]
 mod tests;
 
@@ -27,27 +27,45 @@ use serde_json::{Value, json};
 use utoipa::{
     ToSchema,
     openapi::{
-        Components, ComponentsBuilder, InfoBuilder, LicenseBuilder, OpenApiBuilder, Paths, RefOr,
-        Schema,
+        Components, ComponentsBuilder, HttpMethod, InfoBuilder, LicenseBuilder, OpenApiBuilder,
+        Paths, RefOr, Schema,
         security::{ApiKey, ApiKeyValue, Http, HttpAuthScheme, SecurityScheme},
     },
 };
 
-use crate::operator::json::{ClusterBody, ExplanationBody, TrafficBody};
-use crate::operator::{
-    ClusterEvents, cluster_traffic::ClusterTrafficBody, overrides::OverridesBody,
-    policies::PoliciesBody, tenants::TenantsBody, usage::UsageBody, warnings::ClusterWarnings,
-};
-use crate::tap::TappedChecks;
+use self::operation::Operation;
+use super::{endpoint::Endpoint, routes::table::documented_routes};
 
 /// The name of the bearer token's security scheme.
 const TOKEN: &str = "token";
 /// The name of the security scheme of forward-auth.
 const PROXY_TOKEN: &str = "proxyToken";
 
+/// Every method that OpenAPI can describe.
+const METHODS: [(HttpMethod, &str); 8] = [
+    (HttpMethod::Get, "get"),
+    (HttpMethod::Post, "post"),
+    (HttpMethod::Put, "put"),
+    (HttpMethod::Delete, "delete"),
+    (HttpMethod::Options, "options"),
+    (HttpMethod::Head, "head"),
+    (HttpMethod::Patch, "patch"),
+    (HttpMethod::Trace, "trace"),
+];
+
+/// One route of the table of endpoints.
+pub(super) struct Route {
+    pub(super) endpoint: Endpoint,
+    /// In lower case, or `any`.
+    pub(super) method: &'static str,
+    pub(super) path: &'static str,
+    pub(super) operation: Operation,
+}
+
 pub(crate) static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| document().to_string().into());
 
 fn document() -> Value {
+    let routes = documented_routes();
     let info = InfoBuilder::new()
         .title("Tollgate")
         .version(env!("CARGO_PKG_VERSION"))
@@ -60,8 +78,8 @@ fn document() -> Value {
         ));
     let derived = OpenApiBuilder::new()
         .info(info.build())
-        .paths(paths())
-        .components(Some(components()))
+        .paths(paths(&routes))
+        .components(Some(components(routes)))
         .build();
     let mut document = json!(derived);
     let schemas = &mut document["components"]["schemas"];
@@ -72,18 +90,19 @@ fn document() -> Value {
     document
 }
 
-fn paths() -> Paths {
+fn paths(routes: &[Route]) -> Paths {
     let mut paths = Paths::new();
-    for endpoint in endpoints::all() {
-        for (method, name) in endpoint.methods {
-            let operation = operation::operation(&endpoint, name);
-            paths.add_path_operation(endpoint.path, vec![method.clone()], operation);
+    for route in routes {
+        for (method, name) in METHODS {
+            if [name, "any"].contains(&route.method) {
+                paths.add_path_operation(route.path, vec![method], operation::build(route, name));
+            }
         }
     }
     paths
 }
 
-fn components() -> Components {
+fn components(routes: Vec<Route>) -> Components {
     let mut token = Http::new(HttpAuthScheme::Bearer);
     let description = "A token with the operation's `x-tollgate-role`. The role `check` is required only with \
                        `http.require_token`. `x-tollgate-scoped` tells whether the token may have `policies`.";
@@ -93,48 +112,20 @@ fn components() -> Components {
     let mut components = ComponentsBuilder::new()
         .security_scheme(TOKEN, token)
         .security_scheme(PROXY_TOKEN, SecurityScheme::ApiKey(header));
-    let schemas = [
-        schemas_of::<requests::Check>(),
-        schemas_of::<requests::Checks>(),
-        schemas_of::<requests::CheckRequest>(),
+    // Only a `ResponseKind`, an error or a hand-written schema refers to these.
+    let shared = [
         schemas_of::<requests::RefundById>(),
-        schemas_of::<requests::Refund>(),
-        schemas_of::<requests::Settle>(),
-        schemas_of::<requests::Report>(),
-        schemas_of::<requests::Release>(),
-        schemas_of::<requests::Renew>(),
-        schemas_of::<responses::Renewed>(),
-        schemas_of::<requests::Pause>(),
-        schemas_of::<responses::Paused>(),
-        schemas_of::<TenantsBody>(),
-        schemas_of::<requests::Switch>(),
         schemas_of::<overrides::NewOverrides>(),
-        schemas_of::<overrides::SetOverrides>(),
-        schemas_of::<overrides::RemoveOverrides>(),
-        schemas_of::<overrides::OverridesSet>(),
-        schemas_of::<OverridesBody>(),
         schemas_of::<responses::Decision>(),
-        schemas_of::<responses::Decisions>(),
-        schemas_of::<ExplanationBody>(),
-        schemas_of::<responses::Counter>(),
-        schemas_of::<responses::Amended>(),
         schemas_of::<responses::ProxyRefusal>(),
         schemas_of::<responses::ShortRefusal>(),
         schemas_of::<responses::InvalidRequest>(),
         schemas_of::<responses::MiddlewareRefusal>(),
-        schemas_of::<ClusterBody>(),
-        schemas_of::<TrafficBody<'_>>(),
-        schemas_of::<ClusterWarnings>(),
-        schemas_of::<ClusterEvents>(),
-        schemas_of::<TappedChecks>(),
-        schemas_of::<ClusterTrafficBody>(),
-        schemas_of::<UsageBody>(),
-        schemas_of::<PoliciesBody>(),
         schemas_of::<responses::Problem>(),
-        schemas_of::<envoy::EnvoyRequest>(),
         schemas_of::<envoy::EnvoyResponse>(),
     ];
-    for (name, schema) in schemas.into_iter().flatten() {
+    let bodies = routes.into_iter().map(|route| route.operation.schemas);
+    for (name, schema) in bodies.chain(shared).flatten() {
         components = components.schema(name, schema);
     }
     components.build()

@@ -1,4 +1,4 @@
-//! The handlers of the endpoints, and their router.
+//! The table of endpoints, their handlers and their router.
 
 #[cfg(all(feature = "http", not(feature = "all-protocols")))]
 pub(super) mod absent;
@@ -26,6 +26,7 @@ mod overrides;
 pub(super) mod router;
 #[cfg(feature = "http")]
 mod switches;
+pub(super) mod table;
 
 #[cfg(all(feature = "http", not(feature = "all-protocols")))]
 pub(super) use self::absent as envoy;

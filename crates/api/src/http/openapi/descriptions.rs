@@ -1,45 +1,5 @@
 //! The prose of the document, in Markdown: the rules that no single field or header states.
 
-/// The description of an operation, if its summary does not say it all.
-pub(super) fn of(method: &str, path: &str) -> Option<&'static str> {
-    let entry = OPERATIONS.iter().find(|(own_method, own_path, _)| {
-        *own_path == path && [method, "any"].contains(own_method)
-    });
-    entry.map(|(_, _, description)| *description)
-}
-
-/// The method, the path and the description. The method `any` stands for all.
-pub(super) const OPERATIONS: &[(&str, &str, &str)] = &[
-    ("post", "/v1/check", CHECK),
-    ("post", "/v1/checks", CHECKS),
-    ("post", "/v1/explain", EXPLAIN),
-    ("any", "/v1/forward-auth/{policy}", FORWARD_AUTH),
-    ("post", "/v1/check-request", CHECK_REQUEST),
-    ("post", "/v1/reserve", RESERVE),
-    ("post", "/v1/acquire", ACQUIRE),
-    ("post", "/v1/settle", SETTLE),
-    ("post", "/v1/refund", REFUND),
-    ("post", "/v1/report", REPORT),
-    ("post", "/v1/release", RELEASE),
-    ("post", "/v1/renew", RENEW),
-    ("post", "/v1/pause", PAUSE),
-    ("get", "/v1/keys", KEY),
-    ("delete", "/v1/keys", RESET),
-    ("get", "/v1/usage", USAGE),
-    ("get", "/v1/traffic", TRAFFIC),
-    ("get", "/v1/cluster/traffic", CLUSTER_TRAFFIC),
-    ("get", "/v1/cluster/warnings", WARNINGS),
-    ("get", "/v1/cluster/events", EVENTS),
-    ("get", "/v1/cluster/tenants", TENANTS),
-    ("get", "/v1/cluster/tap", TAP),
-    ("get", "/v1/policies", POLICIES),
-    ("post", "/v1/overrides", SET_OVERRIDES),
-    ("post", "/v1/overrides/remove", REMOVE_OVERRIDES),
-    ("put", "/v1/switches/kill", BYPASS),
-    ("put", "/v1/switches/shadow", SHADOW),
-    ("get", "/readyz", READYZ),
-];
-
 /// The description of the whole API.
 pub(super) const API: &str = r#"A distributed rate limiter with no central store.
 
@@ -116,7 +76,7 @@ expire sooner if the memory for used IDs is full.
   stream. An idle connection ends after the client's idle timeout, at most two minutes, unless the node is holding a
   response. Any `:authority` is accepted."#;
 
-const CHECK: &str = "\
+pub(crate) const CHECK: &str = "\
 Every matching limit must admit the check, or nothing is charged. If no limit matches, the check is admitted. The status
 is 400 if a `required` attribute is absent, a cost is invalid, or only concurrency limits match, which need
 `/v1/acquire`.
@@ -132,7 +92,7 @@ A check, reserve or acquire with `max_wait_ms` waits for its turn, and its body 
 
 An invalid `wait` or `max_wait_ms` gets 400, and other query parameters are ignored.";
 
-const CHECKS: &str = "\
+pub(crate) const CHECKS: &str = "\
 The response has status 200 and no rate limit headers. The result of an invalid check lacks `allowed`, and does not
 affect the others. Checks of one key are decided in order, unless the key fails over or changes owner meanwhile. A large
 batch is decided in turns. The whole request gets 400 if `checks` is too long or not an array, or the JSON is invalid,
@@ -147,11 +107,11 @@ other status, the node has decided nothing.
   that differ, make the whole batch a 400.
 - Only the outer request carries the token and this operation's headers. Metrics count both outer and inner requests.";
 
-const EXPLAIN: &str = "\
+pub(crate) const EXPLAIN: &str = "\
 Takes the body of a policy check. An exemption has no entry of its own, but is named in the reasons of the limits that
 it lifts. The 404 for an unknown policy lists the valid names.";
 
-const FORWARD_AUTH: &str = "\
+pub(crate) const FORWARD_AUTH: &str = "\
 The node derives the attributes from the forwarding headers, such as `X-Forwarded-For`, `X-Forwarded-Method` and
 `X-Forwarded-Uri`, and ignores the body. The cost is 1 unless a limit sets it, and the node does not wait out a leaky
 bucket's delay. Values of any length and content are matched in full and counted by their hash.
@@ -169,7 +129,7 @@ Invalid HTTP is rejected before any check, with an empty body. A control charact
 So does a URL with an unencoded space, control character, `<`, `>` or invalid UTF-8, a backtick in its path, or a double
 quote in its query. That affects only proxies that append the client's URL, such as Envoy.";
 
-const CHECK_REQUEST: &str = "\
+pub(crate) const CHECK_REQUEST: &str = "\
 The node derives the attributes from the description. It reads the client's address from a header only if `peer` is in
 the body's `trusted_proxies`, whatever the node's `http.trusted_proxies`, and reads no other forwarding header. Without
 that list, it takes the header's last address if `peer` is private, and that address earns no exemption. A refusal
@@ -192,20 +152,20 @@ That charges only the limits with `statuses`, and responds with their decision, 
 banned. A report cannot be adjusted, and counts again if you repeat it. A caller of `/v1/check` can report too, with its
 own values in `attributes`.";
 
-const RESERVE: &str = "\
+pub(crate) const RESERVE: &str = "\
 An unsettled reservation stays charged. An estimate of 0 is admitted while one unit is free, and charges nothing until it
 is settled. An omitted cost attribute counts as 0, unless the limit has `required = true`.";
 
-const ACQUIRE: &str = "\
+pub(crate) const ACQUIRE: &str = "\
 Takes a permit from each concurrency limit, all or nothing with the other limits. A permit that is never released expires
 after its `ttl`, by default ten minutes, or sooner if it is a lease. A refusal for lack of a permit says to retry in a second.";
 
-const SETTLE: &str = "\
+pub(crate) const SETTLE: &str = "\
 A limit whose cost is not given keeps its estimate. If no limit uses the given cost, the response is 400 and the ID stays
 valid. A higher cost is charged even beyond the limit: `used` shows the debt, and `remaining` is 0 until it expires. If
 the estimate has already expired from its counter, the node charges only what the actual cost adds to it.";
 
-const REFUND: &str = "\
+pub(crate) const REFUND: &str = "\
 The role `check` suffices for a refund that the check's limits ask for. A refund does not release permits. After a reset
 of the key or a node's failure, it can return too little or too much.
 
@@ -213,15 +173,15 @@ Without an ID, send the body of a check, without `peek`. Every matching limit su
 a limit with its own `cost` ignores the body's. It takes the oldest counts first, and never goes below zero. The response
 then has no `id`.";
 
-const REPORT: &str = "\
+pub(crate) const REPORT: &str = "\
 Such a limit charges every attempt. `success` removes the check's charge. With `failure`, the charge stays and counts
 towards a `ban`.";
 
-const RELEASE: &str = "\
+pub(crate) const RELEASE: &str = "\
 Any node accepts a release. Releasing twice or after expiry returns 200 and does nothing. The charges of the policy's
 other limits stay, and only a refund returns them.";
 
-const RENEW: &str = "\
+pub(crate) const RENEW: &str = "\
 A caller that sends `Tollgate-Supports: lease` gets permits that expire 20 s after their admission or last renewal, and at
 the latest after a `ttl` that their limit states. Any node accepts a renewal, and skips IDs that are invalid.
 
@@ -229,7 +189,7 @@ A renewal restores a permit that a fault has lost, even beyond the limit. Stop r
 The owner remembers a reset, and the release of a permit that is `renew_ms` old, for 20 s, so a renewal that is still on its
 way restores neither.";
 
-const PAUSE: &str = "\
+pub(crate) const PAUSE: &str = "\
 During the pause, every node refuses those keys for all tenants, with 429, the `cause` `paused` and the remaining time as
 `Retry-After`. A check with `max_wait_ms` keeps waiting, and a leaky bucket gives it a new turn. The node cannot hold back
 a caller that is already sleeping for its `delay_ms`.
@@ -241,7 +201,7 @@ override ignore the pause.
 The status is 400 if no limit applies, and 503 if an owner did not confirm within the check deadline; repeat the request
 then.";
 
-const KEY: &str = "\
+pub(crate) const KEY: &str = "\
 Give every key attribute, and any that selects a tier. Other attributes matter only to blocks. The node asks only the
 owner, so the status is 503 during a failover. An unlimited tier and an unknown masked key get 404. With `domain`, the
 response has the domain as `policy`.
@@ -250,21 +210,21 @@ With `blocked_by` or `unlimited_by`, the fields `allowed`, `reason` and `retry_a
 others still describe the counter. For a banned key, `used` is the real usage, whereas a check reports the whole limit as
 used.";
 
-const RESET: &str = "\
+pub(crate) const RESET: &str = "\
 The response is 204 once the owner has reset the counter, and all nodes follow within a second. After a 503 the reset may
 or may not have happened, and it is safe to repeat. A reset of a saved counter gets 503 while a node is restoring, because
 the restore would undo it. Naming a tenant of a shared bucket gets 400, because the reset affects all tenants.";
 
-const USAGE: &str = "\
+pub(crate) const USAGE: &str = "\
 Reads without charging, and includes recent refusals. A limit is listed if all its key attributes are given and no given
 attribute excludes it. More than 256 such limits are a 400. For a shared bucket, the attributes of `fair_by` also identify
 the counter. A counter has an `error` if its owner did not respond or a masked key is unknown.";
 
-const TRAFFIC: &str = "\
+pub(crate) const TRAFFIC: &str = "\
 `hottest` and `most_refused` have up to 20 keys each, highest first, sampled over the last 10 to 20 seconds. A key's
 attributes are truncated to 64 characters. A key that was admitted only once is usually left out.";
 
-const CLUSTER_TRAFFIC: &str = "\
+pub(crate) const CLUSTER_TRAFFIC: &str = "\
 A check counts once, however many limits it has. Peeks do not count, and each Envoy descriptor is a check. Each member
 contributes its 1,000 busiest limits, and its top 80 keys to `hottest` and `most_refused`. Each merged list has up to 20
 keys.
@@ -272,22 +232,22 @@ keys.
 The top-level lists of limits and keys count a refusal in shadow mode as refused, whereas `total`, `per_second`, `history`
 and `members` count its check as admitted. `enforced` and `would_refuse` keep the two kinds apart.";
 
-const WARNINGS: &str = "\
+pub(crate) const WARNINGS: &str = "\
 Programs should read a warning's `kind`, because its `message` may change. A new pause appears within 2 s.";
 
-const EVENTS: &str = "\
+pub(crate) const EVENTS: &str = "\
 Lists the last 100 thresholds, 100 bans and 100 changes. A node's list ends with its process, and has at most 128 KiB of
 each type. A token with `policies` sees only the events that name one of them.";
 
-const TENANTS: &str =
+pub(crate) const TENANTS: &str =
     "Names come from sampled checks, so a rare tenant may be left out under load.";
 
-const TAP: &str =
+pub(crate) const TAP: &str =
     "The first call with a `session` starts sampling. The query may have 4,096 bytes.";
 
-const POLICIES: &str = "A condition lists at most 8 values.";
+pub(crate) const POLICIES: &str = "A condition lists at most 8 values.";
 
-const SET_OVERRIDES: &str = "\
+pub(crate) const SET_OVERRIDES: &str = "\
 A batch is set as a whole or not at all. Setting the same override or block again replaces it whole, and keeps its id.
 Each change is logged with its author. Text is stored as written, so `Bob` and `bob` are two blocks, even under
 `ignore_case`. A value selects checks as it is written, and as it appears in an HTTP request.
@@ -313,21 +273,21 @@ later one applies. A credential is stored as it appears in an HTTP request, so `
 A 503, also for a removal, means that the node is still joining, or that its disk is failing. With a failing disk, the
 change is in effect, and the node keeps trying to save it.";
 
-const REMOVE_OVERRIDES: &str = "\
+pub(crate) const REMOVE_OVERRIDES: &str = "\
 A credential and its mask count as the same. The status is 404 if nothing matches, and 409 if the key has overrides of
 several limits, or an override and a block.";
 
-const BYPASS: &str = "\
+pub(crate) const BYPASS: &str = "\
 The change applies at once on this node, and within a second on the others. If this node cannot save it, the change still
 applies, but the status is 503.
 
 While the bypass is on, acquire and reserve succeed without charging, and acquire returns no `permit_id`. Adjustments and
 `/v1/keys` work as usual. Earlier counts are kept until they expire, and apply again afterwards.";
 
-const SHADOW: &str = "\
+pub(crate) const SHADOW: &str = "\
 Treats every limit as if it had `shadow = true`. The change spreads and is saved like that of `/v1/switches/kill`.";
 
-const READYZ: &str = "\
+pub(crate) const READYZ: &str = "\
 The body is `ready`, or with 503 one of `the node is joining`, `the node is copying overrides and switches`, `the node is
 restoring saved counters` and `the node is leaving`.
 

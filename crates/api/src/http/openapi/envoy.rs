@@ -5,7 +5,7 @@ use utoipa::ToSchema;
 /// Envoy's `RateLimitRequest`. Snake case names, quoted integers and numeric enums are also accepted.
 #[derive(ToSchema)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct EnvoyRequest {
+pub(crate) struct EnvoyRequest {
     domain: String,
     /// 1 to 1000 descriptors.
     descriptors: Vec<EnvoyDescriptor>,

@@ -2,34 +2,33 @@
 
 use utoipa::openapi::{Header, ObjectBuilder, RefOr, Type};
 
-use super::endpoints::{Endpoint, ResponseKind};
-use crate::http::endpoint::Endpoint as Route;
+use super::{Route, operation::ResponseKind};
+use crate::http::endpoint::Endpoint;
 
-/// The headers that a response of `endpoint` can have. `status` is a code, or a class such as `4XX`.
-pub(super) fn of(endpoint: &Endpoint, status: &str) -> Vec<(String, RefOr<Header>)> {
-    let route = Route::of(endpoint.path);
-    let is_proxy = matches!(endpoint.response, ResponseKind::Proxy);
-    let is_middleware = matches!(endpoint.response, ResponseKind::Middleware);
+/// The headers that a response of `route` can have. `status` is a code, or a class such as `4XX`.
+pub(super) fn of(route: &Route, status: &str) -> Vec<(String, RefOr<Header>)> {
+    let (endpoint, response) = (route.endpoint, &route.operation.response);
+    let is_proxy = matches!(response, ResponseKind::Proxy);
+    let is_middleware = matches!(response, ResponseKind::Middleware);
     let is_decision = is_proxy
         || is_middleware
-        || (matches!(endpoint.response, ResponseKind::Decision)
-            && matches!(status, "200" | "429" | "503"));
+        || (matches!(response, ResponseKind::Decision) && matches!(status, "200" | "429" | "503"));
     let is_unauthorized = matches!(status, "401" | "4XX");
-    let is_problem = !matches!(endpoint.response, ResponseKind::Text(_));
+    let is_problem = !matches!(response, ResponseKind::Text(_));
     let groups: [(bool, &[ResponseHeader]); 9] = [
         (is_decision, &RATE_LIMITS),
         (
             is_decision || (is_problem && status == "503"),
             &[RETRY_AFTER],
         ),
-        (route.is_check() && !is_proxy, &[WITHDRAW]),
+        (endpoint.is_check() && !is_proxy, &[WITHDRAW]),
         (is_proxy && status != "200", &PROXY_REFUSAL),
         (is_middleware, &MIDDLEWARE),
         (is_unauthorized, &[CHALLENGE]),
         (is_unauthorized && !is_proxy, &[TOKEN_FILE]),
-        (route == Route::Readyz, &[BACKLOG]),
+        (endpoint == Endpoint::Readyz, &[BACKLOG]),
         (
-            route == Route::Override && status == "204",
+            endpoint == Endpoint::Override && status == "204",
             &[CHANGE_WARNING],
         ),
     ];

@@ -34,7 +34,7 @@ pub(super) struct NewOverride {
 
 /// Selects the overrides or blocks to remove: by `id`, or by exactly their `attributes` in any form.
 #[derive(ToSchema)]
-pub(super) struct RemoveOverrides {
+pub(crate) struct RemoveOverrides {
     id: Option<String>,
     /// Omit it, and give `limit`, for the override of all keys.
     attributes: Option<BTreeMap<String, Attribute>>,
@@ -52,7 +52,7 @@ pub(super) struct NewOverrides {
 }
 
 /// One override, or a batch.
-pub(super) struct SetOverrides;
+pub(crate) struct SetOverrides;
 
 impl ToSchema for SetOverrides {}
 
@@ -63,7 +63,7 @@ impl PartialSchema for SetOverrides {
 }
 
 /// The override that was set, or those of a batch.
-pub(super) struct OverridesSet;
+pub(crate) struct OverridesSet;
 
 impl ToSchema for OverridesSet {}
 

@@ -14,7 +14,7 @@ use utoipa::{
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"policy": "api", "attributes": {"ip": "203.0.113.7", "api_key": "k1"}, "cost": 3}))]
-pub(super) struct Check {
+pub(crate) struct Check {
     /// The name of a configured policy; `default` if omitted. Not allowed with `limit`.
     #[schema(required = false)]
     policy: String,
@@ -43,7 +43,7 @@ pub(super) struct Check {
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"policy": "api", "attributes": {"ip": "203.0.113.7"}, "for_ms": 10000}))]
-pub(super) struct Pause {
+pub(crate) struct Pause {
     /// More than an hour counts as an hour. A pause that ends later stays as it is.
     for_ms: u64,
     /// The name of a configured policy; `default` if omitted. Not allowed with an inline limit.
@@ -73,7 +73,7 @@ enum PausedLimit {
 /// A batch of independent checks.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Checks {
+pub(crate) struct Checks {
     /// Checks of the same key are decided in this order.
     #[schema(max_items = 1000)]
     checks: Vec<Check>,
@@ -82,7 +82,7 @@ pub(super) struct Checks {
 /// A request that an application received. In `target` and `headers`, each character up to U+00FF stands for one byte.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct CheckRequest {
+pub(crate) struct CheckRequest {
     /// The name of a configured policy; `default` if omitted.
     #[schema(required = false)]
     policy: String,
@@ -221,7 +221,7 @@ pub(super) struct RefundById {
 /// The actual cost of a reservation: `cost`, `attributes` or both.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Settle {
+pub(crate) struct Settle {
     /// The `id` from the check's response.
     id: String,
     /// For limits that charge the request's `cost`. May exceed the estimate.
@@ -235,7 +235,7 @@ pub(super) struct Settle {
 /// The outcome of the operation that a check admitted.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Report {
+pub(crate) struct Report {
     /// The `id` from the check's response.
     id: String,
     outcome: Ending,
@@ -251,7 +251,7 @@ enum Ending {
 /// Releases concurrency permits.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Release {
+pub(crate) struct Release {
     /// The `permit_id` returned by `POST /v1/acquire`.
     permit_id: String,
 }
@@ -259,7 +259,7 @@ pub(super) struct Release {
 /// Renews leased permits.
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Renew {
+pub(crate) struct Renew {
     /// The `permit_id` of each open permit that came with `renew_ms`, and is at least that old.
     #[schema(min_items = 1, max_items = 1000)]
     permit_ids: Vec<String>,
@@ -269,7 +269,7 @@ pub(super) struct Renew {
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"on": true}))]
-pub(super) struct Switch {
+pub(crate) struct Switch {
     on: bool,
 }
 
@@ -312,7 +312,7 @@ impl PartialSchema for Duration {
 impl ToSchema for Duration {}
 
 /// A refund by decision ID, or of the cost of the given check.
-pub(super) struct Refund;
+pub(crate) struct Refund;
 
 impl PartialSchema for Refund {
     fn schema() -> RefOr<Schema> {

@@ -12,7 +12,7 @@ use super::requests::Algorithm;
 
 /// The result of a check. A refusal is also a problem details object (RFC 9457).
 #[derive(ToSchema)]
-pub(super) struct Decision {
+pub(crate) struct Decision {
     /// The decision ID, to pass to refund, settle or report. It has at most 32 KiB of `A-Z a-z 0-9 _ -`.
     id: String,
     /// Whether the request may pass.
@@ -155,7 +155,7 @@ pub(crate) enum DecidedBy {
 
 /// The state of one counter, as a peek for one unit sees it.
 #[derive(ToSchema)]
-pub(super) struct Counter {
+pub(crate) struct Counter {
     policy: String,
     #[schema(required = true)]
     owner: Option<String>,
@@ -196,7 +196,7 @@ struct PauseState {
 
 /// One decision or error per check, in request order.
 #[derive(ToSchema)]
-pub(super) struct Decisions {
+pub(crate) struct Decisions {
     #[schema(max_items = 1000)]
     results: Vec<Outcome>,
 }
@@ -234,25 +234,27 @@ pub(super) struct Problem {
 
 /// The result of a renewal.
 #[derive(ToSchema)]
-pub(super) struct Renewed {
+pub(crate) struct Renewed {
     /// How many IDs were valid leases within their `ttl`.
     renewed: u64,
 }
 
 /// The state of each affected limit after the adjustment.
 #[derive(ToSchema)]
-pub(super) struct Amended {
+#[schema(as = Amended)]
+pub(crate) struct Adjusted {
     /// The `id` from the request.
     #[schema(required = false)]
     id: String,
     /// The `permit_id` from a release request.
     #[schema(required = false)]
     permit_id: String,
-    limits: Vec<AmendedLimit>,
+    limits: Vec<AdjustedLimit>,
 }
 
 #[derive(ToSchema)]
-pub(crate) struct AmendedLimit {
+#[schema(as = AmendedLimit)]
+pub(crate) struct AdjustedLimit {
     name: String,
     algorithm: Algorithm,
     limit: u64,

@@ -6,10 +6,7 @@ use std::{collections::BTreeSet, fs, path::Path};
 use serde_json::{Value, json};
 use tollgate_limit::{DecidedBy, Nanos, Outcome, Reason, Verdict};
 
-use super::{
-    conformance::{DOCUMENT, violations},
-    descriptions,
-};
+use super::conformance::{DOCUMENT, violations};
 use crate::{
     fakes::{ALLOWED, REFUSED},
     http::{endpoint::Endpoint, tests::Tester},
@@ -73,46 +70,9 @@ fn every_reference_has_a_target_and_every_operation_its_own_id() {
 #[tokio::test]
 async fn the_document_and_the_router_have_the_same_endpoints() {
     let paths = names(&DOCUMENT["paths"]);
-    for call in Endpoint::ALL {
-        let path = match call {
-            Endpoint::Unknown => continue,
-            Endpoint::ForwardAuth => "/v1/forward-auth/{policy}",
-            Endpoint::Members => "/v1/members/{id}",
-            Endpoint::Override => "/v1/overrides/{id}",
-            Endpoint::Check
-            | Endpoint::Overrides
-            | Endpoint::Checks
-            | Endpoint::Explain
-            | Endpoint::CheckRequest
-            | Endpoint::Reserve
-            | Endpoint::Settle
-            | Endpoint::Refund
-            | Endpoint::Report
-            | Endpoint::Acquire
-            | Endpoint::Release
-            | Endpoint::Renew
-            | Endpoint::Pause
-            | Endpoint::ClusterTenants
-            | Endpoint::Cluster
-            | Endpoint::Traffic
-            | Endpoint::ClusterTraffic
-            | Endpoint::ClusterWarnings
-            | Endpoint::ClusterEvents
-            | Endpoint::ClusterTap
-            | Endpoint::Usage
-            | Endpoint::Policies
-            | Endpoint::Page
-            | Endpoint::Keys
-            | Endpoint::KillSwitch
-            | Endpoint::ShadowSwitch
-            | Endpoint::EnvoyJson
-            | Endpoint::Healthcheck
-            | Endpoint::Livez
-            | Endpoint::Readyz
-            | Endpoint::Metrics
-            | Endpoint::OpenApi => call.path(),
-        };
-        assert!(paths.contains(path), "{path} is not documented");
+    for endpoint in Endpoint::ALL {
+        let is_documented = paths.iter().any(|path| Endpoint::of(path) == endpoint);
+        assert_eq!(is_documented, endpoint != Endpoint::Unknown, "{endpoint:?}");
     }
     let tester = Tester::new();
     for (path, methods) in DOCUMENT["paths"].as_object().unwrap() {
@@ -177,15 +137,6 @@ fn the_document_and_the_server_have_the_same_headers() {
     let mut used = headers_in_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
     used.insert(tollgate_wire::client::FIELDS_HEADER.to_owned());
     assert_eq!(documented, used);
-}
-
-#[test]
-fn every_description_has_its_operation() {
-    for (method, path, description) in descriptions::OPERATIONS {
-        let method = method.replace("any", "head");
-        let operation = &DOCUMENT["paths"][*path][&method];
-        assert_eq!(operation["description"], *description, "{method} {path}");
-    }
 }
 
 #[tokio::test]
