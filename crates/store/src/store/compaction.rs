@@ -33,7 +33,10 @@ use tollgate_limit::{Nanos, SHARD_COUNT};
 
 use super::{
     Store,
-    cell::{CounterId, Role, total::Written},
+    cell::{
+        self, CounterId, Role,
+        total::{self, Written},
+    },
     replication::{continuation, fold, retirement},
     shard::{Shard, exclusive_slots::MemoryPressure, room},
     slot_mask::SlotMask,
@@ -94,7 +97,7 @@ impl Store {
         for number in 0..SHARD_COUNT {
             let mut shard = self.lock(number);
             if shard.slots.is_continuation_allowed() {
-                retirement::retire_standby_series(&mut shard, now, idle_cutoff);
+                retire_standby_series(&mut shard, now, idle_cutoff);
             }
         }
     }
@@ -142,12 +145,46 @@ fn maintain_shard(shard: &mut Shard, now: Nanos, state: ClusterState) {
 
     if matches!(state, ClusterState::Settled | ClusterState::Alone) {
         let idle_cutoff = now.saturating_sub(FAILOVER_ENDS_AFTER);
-        retirement::retire_standby_series(shard, now, idle_cutoff);
+        retire_standby_series(shard, now, idle_cutoff);
     }
     if shard.needs_trim {
         // Free the memory of the removed series.
         shard.trim();
     }
+}
+
+/// Retires each slot in which this store, as a standby, has a counter that was not charged after `idle_cutoff`. Also
+/// runs the retirements that handoffs have left pending.
+///
+/// The whole slot is retired because its keys share a writer id. A busy counter in that slot loses nothing: its next
+/// charge starts a series under the new id.
+///
+/// This should wait until every node is reachable. An unreachable node may have reset the key, which deletes each
+/// series up to the version that the node knew. A finalized series has a higher one, so it counts again until it
+/// reaches that node.
+fn retire_standby_series(shard: &mut Shard, now: Nanos, idle_cutoff: Nanos) {
+    // A slot is *open* while this store is its holder. A total in any other slot is taken to be a standby's.
+    let open_slots = shard.slots.open_slots();
+    if open_slots == SlotMask::ALL || shard.table.total_count() == 0 {
+        return;
+    }
+    if let Some(summary) = shard.table.summary()
+        && summary.slots_with_totals.without(open_slots) == SlotMask::NONE
+    {
+        return retirement::run_if_pending(shard, now, SlotMask::ALL);
+    }
+    let mut idle_slots = SlotMask::NONE;
+    for (_, cell) in shard.table.cells() {
+        if cell::role(cell) == Role::Total
+            && total::read(cell).is_some_and(|state| state.updated_at <= idle_cutoff)
+            && let Some(key) = cell::key_of(cell)
+        {
+            idle_slots.insert(SlotMask::of(key));
+        }
+    }
+    let standby_slots = idle_slots.without(open_slots);
+    shard.slots.pending_retirement.insert(standby_slots);
+    retirement::run_if_pending(shard, now, SlotMask::ALL);
 }
 
 /// Continues counters in a nearly full store, and returns whether that freed memory. It includes slots that are not

@@ -1,25 +1,23 @@
-//! Writes a counter's total for a check or an adjustment, and then tells the evictor and the replicas.
+//! The write path that checks and adjustments share: creates or updates a counter, and queues it for replication.
+//!
+//! A write goes to the counter's *total*: its merged value, which adds this store's counts to those of other stores.
 
 use tollgate_limit::{KeyHash, Nanos, Rule};
 
 use super::{
     cell::{
         self, CounterId,
-        tombstone::Tombstone,
         total::{self, NewTotal, Written},
     },
-    replication::urgency::Urgency,
-    shard::{
-        Shard, insert,
-        writer_ids::{VERSION_STEP, is_holder_series},
-    },
+    replication::{tombstones, urgency::Urgency},
+    shard::{Shard, insert},
 };
 use crate::{
     algorithm::fixed_window,
     counter::{self, ClockReading, CounterMut, CounterUsage},
 };
 
-/// Adds the empty total of a new counter.
+/// Creates a counter at zero, and returns the cell of its total.
 pub(super) fn create_counter<'a>(
     shard: &'a mut Shard,
     now: Nanos,
@@ -36,8 +34,8 @@ pub(super) fn create_counter<'a>(
         body_len: counter::word_count(&rule.algorithm),
         explicit_writer,
     };
-    let cell = if let Some(tombstone) = replaceable_tombstone(shard, id) {
-        replace_tombstone(shard, now, new(Some(tombstone.writer)), &tombstone)
+    let cell = if let Some(tombstone) = tombstones::find_replaceable(shard, id) {
+        tombstones::replace_with_total(shard, now, new(Some(tombstone.writer)), &tombstone)
     } else {
         let writer = shard.new_writer(now, id);
         insert::empty_total(shard, now, new(writer))
@@ -48,7 +46,7 @@ pub(super) fn create_counter<'a>(
     cell
 }
 
-/// Makes room for one more entry in a *ring*: the entries of a sliding log or a concurrency limit.
+/// Makes room for one more entry in the ring buffer of a sliding log or a concurrency limit.
 pub(super) fn grow_ring_if_full(shard: &mut Shard, at: ClockReading, id: CounterId, rule: &Rule) {
     let Some(state) = shard.table.total(id).and_then(total::read) else {
         return;
@@ -90,50 +88,4 @@ pub(super) fn notify_evictor_and_replicas(
 ) {
     shard.notify_evictor(now, key);
     shard.schedule_send(now, key, urgency);
-}
-
-/// Saves a cell when a key is charged again after a reset.
-///
-/// Say the key's counts had writer id 7 and version 50. The reset left a tombstone, a cell that rejects late copies of
-/// id 7 up to version 50. A total with id 7 and a higher version rejects the same copies. So this function removes the
-/// tombstone, and inserts such a total. `new` must have the tombstone's writer id.
-fn replace_tombstone<'a>(
-    shard: &'a mut Shard,
-    now: Nanos,
-    new: NewTotal,
-    tombstone: &Tombstone,
-) -> &'a mut [u64] {
-    shard.table.remove_writer(new.id, tombstone.writer);
-    // A replica may have seen versions above 50 that never reached this store. `VERSION_STEP` skips them: it is more
-    // writes than a store makes between two updates of its replicas.
-    let above_all_sent = tombstone.version.saturating_add(VERSION_STEP);
-    // Every new total starts above the table's *version floor*. A higher start does the other counters no harm.
-    shard.table.raise_version_floor(above_all_sent);
-    let cell = insert::empty_total(shard, now, new);
-    // Only this total now rejects the late copies, so it must stay even if it is refunded to zero.
-    total::keep_at_zero(cell);
-    cell
-}
-
-/// Finds a tombstone of the counter for [`replace_tombstone`].
-fn replaceable_tombstone(shard: &Shard, id: CounterId) -> Option<Tombstone> {
-    if shard.table.tombstone_count() == 0 || !shard.slots.is_open(id.key) {
-        return None;
-    }
-    // If two stores wrote under id 7 at once, they would overwrite each other's counts.
-    let has_no_other_writer =
-        |writer| shard.slots.is_exclusive(id.key) || shard.plain_id(id.key).is_like(writer);
-    let mut chosen: Option<Tombstone> = None;
-    shard.table.visit_counter(id, |_, cell| {
-        // If there are several, taking the highest id makes the choice independent of the table's order.
-        if let Some(tombstone) = Tombstone::read(cell)
-            && is_holder_series(tombstone.writer, tombstone.version)
-            && has_no_other_writer(tombstone.writer)
-            && chosen.is_none_or(|chosen| tombstone.writer > chosen.writer)
-            && shard.table.superseding(id, tombstone.writer).is_none()
-        {
-            chosen = Some(tombstone);
-        }
-    });
-    chosen
 }

@@ -1,4 +1,4 @@
-//! Makes this store stop writing its series for good, so that another store can take them over.
+//! Makes this store's series in a slot read-only, so that each series keeps a single writer.
 //!
 //! A slot's new holder continues the series of the previous one, and every store keeps only the highest version.
 //!
@@ -9,14 +9,14 @@
 //! Retiring visits every counter of the slot, which would delay a handoff. The handoff therefore only marks the slot's
 //! retirement as *pending*. The work runs before the next write to the slot, or in the background.
 //!
-//! A standby retires its idle series too, at the *final version*, which promises no more changes. The holder can then
-//! add them to its own series, which saves memory.
+//! [Compaction](crate::store::compaction) also retires the idle series of a standby. Those are *finalized*: they get the
+//! highest version, which promises no more changes, so that the holder can add them to its own series.
 
 use tollgate_limit::{Nanos, series::FINAL_VERSION};
 
 use super::{export, urgency::Urgency};
 use crate::store::{
-    cell::{self, CounterId, Role, foreign, total},
+    cell::{self, CounterId, Role, foreign},
     shard::{Shard, insert, room, writer_ids::is_holder_series},
     slot_mask::SlotMask,
 };
@@ -46,9 +46,8 @@ pub(super) fn run_pending(shard: &mut Shard, now: Nanos) {
 
 /// Replaces a counter's total with a read-only copy of this store's series. Does nothing if there is no total.
 ///
-/// The total is what checks write to. It is the sum of this store's series and all *foreign* series, the read-only
-/// copies from other stores. With a total of 9 and a foreign series of 5, this store's series is 4. The counter is then
-/// left with two foreign series, of 5 and 4.
+/// The total is the counter's merged value. If it is 9 and another store's series has 5, this store's series has 4. The
+/// counter is then left with two read-only series, of 5 and 4.
 fn retire_series(shard: &mut Shard, now: Nanos, counter: CounterId) {
     let Some(mut series) = export::local_series(shard, now, counter) else {
         return;
@@ -70,7 +69,7 @@ fn retire_series(shard: &mut Shard, now: Nanos, counter: CounterId) {
     let cell_len = foreign::cell_len(counter, &header, rule.as_ref(), series.words.len());
 
     shard.table.remove_total(counter);
-    // If the key was once reset, a record of that deletion may remain under this writer id. The copy replaces it.
+    // If the key was once reset, a tombstone may remain under this writer id. The copy replaces it.
     shard.table.remove_writer(counter, series.writer);
     // Release the removed cells' memory now if necessary, so that storing the copy need not evict a counter.
     room::reuse_removed(shard, cell_len);
@@ -87,38 +86,4 @@ fn retire_series(shard: &mut Shard, now: Nanos, counter: CounterId) {
     }
     // A refund looks for its charge at a remembered position in the total. Record that those positions are now stale.
     shard.slots.moved_charges.record(now, counter.key);
-}
-
-/// Retires each slot in which this store, as a standby, has a counter that was not charged after `idle_cutoff`. Also
-/// runs the retirements that handoffs have left pending.
-///
-/// The whole slot is retired because its keys share a writer id. A busy counter in that slot loses nothing: its next
-/// charge starts a series under the new id.
-///
-/// This should wait until every node is reachable. An unreachable node may have reset the key, which deletes each
-/// series up to the version that the node knew. The final version is higher, so the series counts again until it
-/// reaches that node.
-pub(in crate::store) fn retire_standby_series(shard: &mut Shard, now: Nanos, idle_cutoff: Nanos) {
-    // A slot is *open* while this store is its holder. A total in any other slot is taken to be a standby's.
-    let open_slots = shard.slots.open_slots();
-    if open_slots == SlotMask::ALL || shard.table.total_count() == 0 {
-        return;
-    }
-    if let Some(summary) = shard.table.summary()
-        && summary.slots_with_totals.without(open_slots) == SlotMask::NONE
-    {
-        return run_if_pending(shard, now, SlotMask::ALL);
-    }
-    let mut idle_slots = SlotMask::NONE;
-    for (_, cell) in shard.table.cells() {
-        if cell::role(cell) == Role::Total
-            && total::read(cell).is_some_and(|state| state.updated_at <= idle_cutoff)
-            && let Some(key) = cell::key_of(cell)
-        {
-            idle_slots.insert(SlotMask::of(key));
-        }
-    }
-    let standby_slots = idle_slots.without(open_slots);
-    shard.slots.pending_retirement.insert(standby_slots);
-    run_if_pending(shard, now, SlotMask::ALL);
 }

@@ -19,8 +19,15 @@ use crate::{
     counter::{ClockReading, merge},
     store::{
         ban,
-        cell::{self, CounterId, Role, foreign, tombstone::Tombstone, total},
-        shard::{Shard, insert, room},
+        cell::{
+            self, CounterId, Role, foreign,
+            tombstone::Tombstone,
+            total::{self, NewTotal},
+        },
+        shard::{
+            Shard, insert, room,
+            writer_ids::{VERSION_STEP, is_holder_series},
+        },
     },
 };
 
@@ -127,6 +134,51 @@ pub(super) fn lasting_expiry(
 }
 
 /// A delayed copy cannot restore the counts that a reset or a ban has deleted.
+/// Finds a tombstone of the counter for [`replace_with_total`].
+pub(in crate::store) fn find_replaceable(shard: &Shard, id: CounterId) -> Option<Tombstone> {
+    if shard.table.tombstone_count() == 0 || !shard.slots.is_open(id.key) {
+        return None;
+    }
+    // If two stores wrote under one id at once, they would overwrite each other's counts.
+    let has_no_other_writer =
+        |writer| shard.slots.is_exclusive(id.key) || shard.plain_id(id.key).is_like(writer);
+    let mut chosen: Option<Tombstone> = None;
+    shard.table.visit_counter(id, |_, cell| {
+        // If there are several, taking the highest id makes the choice independent of the table's order.
+        if let Some(tombstone) = Tombstone::read(cell)
+            && is_holder_series(tombstone.writer, tombstone.version)
+            && has_no_other_writer(tombstone.writer)
+            && chosen.is_none_or(|chosen| tombstone.writer > chosen.writer)
+            && shard.table.superseding(id, tombstone.writer).is_none()
+        {
+            chosen = Some(tombstone);
+        }
+    });
+    chosen
+}
+
+/// Replaces a tombstone with an empty total, which saves a cell when a key is charged again after a reset.
+///
+/// Say the tombstone rejects late copies of writer 7 up to version 50. A total of writer 7 with a higher version rejects
+/// the same copies. `new` must have the tombstone's writer id.
+pub(in crate::store) fn replace_with_total<'a>(
+    shard: &'a mut Shard,
+    now: Nanos,
+    new: NewTotal,
+    tombstone: &Tombstone,
+) -> &'a mut [u64] {
+    shard.table.remove_writer(new.id, tombstone.writer);
+    // A replica may have seen versions above 50 that never reached this store. `VERSION_STEP` skips them: it is more
+    // writes than a store makes between two updates of its replicas.
+    let above_all_sent = tombstone.version.saturating_add(VERSION_STEP);
+    // All new totals of the shard then start above that version, which does the other counters no harm.
+    shard.table.raise_version_floor(above_all_sent);
+    let cell = insert::empty_total(shard, now, new);
+    // Only this total now rejects the late copies, so it must stay even if it is refunded to zero.
+    total::keep_at_zero(cell);
+    cell
+}
+
 #[cfg(test)]
 mod tests {
     use tollgate_limit::{Ban, Change, Mode, Nanos, Rule, SHARD_COUNT, series::MergeOutcome};
