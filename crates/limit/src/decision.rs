@@ -117,7 +117,7 @@ impl Decision {
         refusing.min_by_key(|limit| limit.verdict.retry_after.map(Reverse))
     }
 
-    /// The enforced limit with the fewest units left. The later reset breaks a tie, and then the earlier position.
+    /// The limits that can refuse or delay the request, which leaves out those in shadow mode.
     fn enforced(&self) -> impl Iterator<Item = &LimitCheck> {
         self.limits.iter().filter(|limit| limit.rule.is_enforced())
     }

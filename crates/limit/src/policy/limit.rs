@@ -10,6 +10,7 @@
 //! A limit is *configured* in the policy file, sent *inline* with a check, or *internal* to the node.
 
 mod fair_share;
+mod identity;
 mod inspection;
 mod key_builder;
 mod max_wait;
@@ -31,12 +32,9 @@ pub use self::{
     metering::{MeteredCheck, Usage},
     settings::HASHED_SETTING,
 };
-pub(super) use self::{
-    key_builder::{KeyBuilder, PartialKey},
-    overridden_rule::rule_with_limit,
-};
 use self::{
-    key_builder::{KeySettings, LimitIdentity, Origin},
+    identity::{LimitIdentity, Origin},
+    key_builder::KeySettings,
     max_wait::compile_max_wait,
     metering::Metering,
     on_missing::OnMissing,
@@ -44,6 +42,10 @@ use self::{
     refusal_ban::compile_refusal_ban,
     settings::fingerprint_of,
     statuses::CountedStatus,
+};
+pub(super) use self::{
+    key_builder::{KeyBuilder, PartialKey},
+    overridden_rule::rule_with_limit,
 };
 use crate::{
     CounterRequest,
@@ -496,12 +498,12 @@ impl Limit {
 
     /// [`counted_key`](Self::counted_key) for reports: credentials are masked.
     pub fn display_key(&self, attributes: &Attributes<'_>) -> impl Iterator<Item = (&str, String)> {
-        self.key_builder.masked_values(attributes)
+        self.key_builder.masker().masked_values(attributes)
     }
 
     /// The redacted form in which reports show a credential.
     pub(crate) fn mask(&self, secret: &str) -> String {
-        self.key_builder.mask(secret)
+        self.key_builder.masker().mask(secret)
     }
 
     /// The rule for these attributes; `None` if their tier is unlimited.

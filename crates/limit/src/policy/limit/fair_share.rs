@@ -120,6 +120,7 @@ impl FairShare {
     ) -> impl Iterator<Item = (&str, String)> {
         let values = self
             .names
+            .masker()
             .masked_values(attributes)
             .zip(self.names.canonical_values(attributes));
         values.filter_map(|(shown, (_, value))| (!value.is_empty()).then_some(shown))

@@ -211,7 +211,7 @@ impl Limit {
         if self.masks(attribute) && Mask::parse(value).is_none() {
             self.mask(&self.counted_value(attribute, value))
         } else if attribute == WHOLE_QUERY && !self.is_query_masked(value) {
-            self.key_builder.mask_query(value.to_owned())
+            self.key_builder.masker().mask_query(value.to_owned())
         } else {
             self.recorded_value(attribute, value.to_owned())
         }
@@ -250,7 +250,7 @@ impl Limit {
     /// The alias of the counter for these attributes; `None` if its key has no credential.
     #[must_use]
     pub fn alias_of(&self, attributes: &Attributes<'_>) -> Option<KeyHash> {
-        self.key_builder.alias(attributes)
+        self.key_builder.masker().alias(attributes)
     }
 }
 

@@ -1,32 +1,26 @@
-//! Computes the key that identifies a check's counter, and the forms in which reports show that key.
+//! Computes the key that identifies a check's counter.
 //!
 //! Say the limit `per-user` counts by `user`, which is then its *key attribute*. For a check with `user = alice`, the
 //! key is a hash of the limit's [identity](LimitIdentity), the name `user` and the value `alice`. Values are first made
 //! *canonical*, so that all spellings of a value share one counter.
 //!
-//! The identity does not include how much the limit allows. Raising 100 a minute to 200 a minute therefore keeps the
-//! counters, while changing it to 100 an hour starts new ones.
-//!
 //! A part of the key may have *alternatives*, as in `[["header.apikey", "query.apikey"]]`. The first that is present
-//! supplies the value, which is hashed and reported under the list's first name. Addresses keep a name of their own:
+//! supplies the value, which is hashed and shown under the list's first name. Addresses keep a name of their own:
 //! under `[["user", "ip"]]`, a user called `192.0.2.1` must not get that address's counter or override.
-//!
-//! Reports show only the mask of a credential. An operator may paste a mask into a query, but the key cannot be
-//! computed from it. So such a counter also has an [alias](KeyBuilder::alias).
+
+mod masking;
 
 use std::{borrow::Cow, sync::Arc};
 
+use self::masking::Masker;
+use super::identity::LimitIdentity;
 use crate::{
     key::{HashKey, KeyHash, KeyHasher, LimitId},
     policy::{
         attribute_reader::{AttributeReader, ValueKind},
         route::Routes,
     },
-    request::{
-        AttributeRules, Attributes, WHOLE_QUERY, address, credential_masks::Mask, is_listed,
-        map_cow,
-    },
-    rule::{Algorithm, Alignment},
+    request::{AttributeRules, Attributes, address, credential_masks::Mask, is_listed, map_cow},
 };
 
 #[derive(Debug)]
@@ -39,7 +33,7 @@ pub(in crate::policy) struct KeyBuilder {
     readers: Vec<AttributeReader>,
     /// For each of `names`, the attributes that can supply its value. Empty if none of them has an alternative.
     alternatives: Vec<Alternatives>,
-    /// The key attributes and alternatives that hold credentials, which reports must mask.
+    /// The key attributes and alternatives that hold credentials, which operators see only as masks.
     credentials: Vec<String>,
     /// The limit's route templates, such as `/users/{id}`, which derive `route` and `route.id` from the path.
     routes: Option<Box<Routes>>,
@@ -79,11 +73,7 @@ impl KeyBuilder {
         hash_key: &HashKey,
     ) -> Self {
         let mut builder = Self::seeded(identity.hash(hash_key), settings, hash_key);
-        builder.common_part.limit = match identity.origin {
-            Origin::Configured => LimitId::configured(identity.policy, identity.name),
-            Origin::InlineOrInternal if identity.policy.is_empty() => LimitId::INLINE,
-            Origin::InlineOrInternal => LimitId::UNKNOWN,
-        };
+        builder.common_part.limit = identity.limit_id();
         builder
     }
 
@@ -160,7 +150,7 @@ impl KeyBuilder {
         })
     }
 
-    /// The name under which an attribute's value is hashed and reported.
+    /// The name under which an attribute's value is hashed and shown.
     pub(in crate::policy) fn counted_name<'a>(&'a self, name: &'a str) -> &'a str {
         self.counting_reader(name)
             .map_or(name, |reader| &reader.name)
@@ -173,26 +163,6 @@ impl KeyBuilder {
         let is_address = self.attribute_rules.is_address(name);
         let mut readers = std::iter::once(own).chain(&part.readers);
         readers.find(|reader| (reader.kind == ValueKind::Address) == is_address)
-    }
-
-    /// The mask that an operator gave for a [counted name](Self::counted_name), in any of its alternatives.
-    pub(in crate::policy) fn pasted_mask<'a>(
-        &self,
-        name: &str,
-        attributes: &'a Attributes<'_>,
-    ) -> Option<Mask<'a>> {
-        let Some(part) = self
-            .alternatives
-            .iter()
-            .find(|part| is_listed(&part.names, name))
-        else {
-            return attributes.mask(name);
-        };
-        attributes.mask(
-            part.names
-                .iter()
-                .find(|name| attributes.value(name).is_some())?,
-        )
     }
 
     pub(super) const fn attribute_rules(&self) -> &Arc<AttributeRules> {
@@ -337,72 +307,8 @@ impl KeyBuilder {
         hasher.finish().low()
     }
 
-    /// The redacted form in which reports show a credential, such as `***0001#fbaafe90`.
-    pub(super) fn mask(&self, secret: &str) -> String {
-        Mask::of(secret, &self.hash_key).short().to_string()
-    }
-
-    /// Masks a decoded query from its first credential on. The mask has its full hash, because a bill's subject must
-    /// tell all customers apart.
-    pub(super) fn mask_query(&self, query: String) -> String {
-        let Some((head, secret)) = self.attribute_rules.split_at_credential(&query) else {
-            return query;
-        };
-        format!(
-            "{head}{}",
-            Mask::of(secret, &self.hash_key).without_suffix()
-        )
-    }
-
-    /// The value of a key attribute that is not itself a credential, as reports show it.
-    fn shown(&self, name: &str, value: String, attributes: &Attributes<'_>) -> String {
-        match name == self.counted_name(WHOLE_QUERY) && !attributes.is_masked_query(WHOLE_QUERY) {
-            true => self.mask_query(value),
-            false => value,
-        }
-    }
-
-    /// As [`Self::canonical_values`], with each credential masked.
-    pub(super) fn masked_values(
-        &self,
-        attributes: &Attributes<'_>,
-    ) -> impl Iterator<Item = (&str, String)> {
-        self.canonical_values(attributes).map(|(name, value)| {
-            let is_credential = self.credentials.iter().any(|it| it == name);
-            if !is_credential {
-                return (name, self.shown(name, value, attributes));
-            }
-            let pasted = self
-                .pasted_mask(name, attributes)
-                .filter(|_| !self.alternatives.is_empty());
-            (
-                name,
-                pasted.map_or_else(|| self.mask(&value), |mask| mask.to_string()),
-            )
-        })
-    }
-
-    /// A hash of the key attributes in which each credential is replaced by its mask. A check with the credential and
-    /// an operator's query with the mask yield the same alias. `None` if no key attribute can hold a credential.
-    pub(super) fn alias(&self, attributes: &Attributes<'_>) -> Option<KeyHash> {
-        if self.credentials.is_empty() && self.parts().flatten().all(|name| name != WHOLE_QUERY) {
-            return None;
-        }
-        let mut hasher = self.common_part.hasher.clone();
-        // As in `counters_id`, the first name is hashed twice. An alias is only compared with other aliases.
-        for (name, value) in self.canonical_values(attributes) {
-            hasher.part(name.as_bytes());
-            if self.attribute_rules.is_masked(name) {
-                // In an operator's query, the value may be a mask already.
-                let pasted_mask = self.pasted_mask(name, attributes);
-                let mask = pasted_mask.unwrap_or_else(|| Mask::of(&value, &self.hash_key));
-                // Reports shorten a mask's hash, so a query may have only the short form.
-                mask.short().write_to(&mut hasher);
-            } else {
-                hasher.part(self.shown(name, value, attributes).as_bytes());
-            }
-        }
-        Some(hasher.finish())
+    pub(in crate::policy) const fn masker(&self) -> Masker<'_> {
+        Masker { key: self }
     }
 }
 
@@ -460,64 +366,5 @@ impl PartialKey {
     #[inline]
     pub(in crate::policy) fn finish(&self) -> KeyHash {
         self.hasher.finish().with_limit(self.limit)
-    }
-}
-
-/// What keeps the counters of one limit apart from those of all others.
-pub(super) struct LimitIdentity<'a> {
-    pub(super) origin: Origin,
-    pub(super) policy: &'a str,
-    pub(super) name: &'a str,
-    /// [`hash_algorithm`] says which of its settings count. `None` for a limit that counts nothing.
-    pub(super) algorithm: Option<&'a Algorithm>,
-}
-
-/// Where a limit is defined.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
-    /// In the policy file.
-    Configured,
-    /// In a check (inline), or in the node's own code (internal).
-    InlineOrInternal,
-}
-
-impl LimitIdentity<'_> {
-    pub(super) fn hash(&self, hash_key: &HashKey) -> KeyHasher {
-        let mut hasher = KeyHasher::new(hash_key);
-        hasher.part(match self.origin {
-            Origin::Configured => b"configured",
-            Origin::InlineOrInternal => b"inline",
-        });
-        hasher.part(self.policy.as_bytes());
-        hasher.part(self.name.as_bytes());
-        if let Some(algorithm) = self.algorithm {
-            hash_algorithm(&mut hasher, algorithm);
-        }
-        hasher
-    }
-}
-
-/// Hashes the kind of algorithm and how it divides time: its window, slices, or calendar unit and time zone. Counts
-/// that were stored under one such setting mean nothing under another.
-fn hash_algorithm(hasher: &mut KeyHasher, algorithm: &Algorithm) {
-    hasher.part(algorithm.name().as_bytes());
-    match algorithm {
-        Algorithm::SlidingWindow(rule) => {
-            hasher.part(&rule.window.span().as_nanos().to_le_bytes());
-            hasher.part(&[rule.slices]);
-        }
-        Algorithm::FixedWindow(rule) => match rule.alignment {
-            Alignment::Epoch(window) => hasher.part(&window.span().as_nanos().to_le_bytes()),
-            Alignment::Calendar(unit, zone) => {
-                hasher.part(unit.name().as_bytes());
-                hasher.part(zone.name().as_bytes());
-            }
-        },
-        Algorithm::SlidingLog(_)
-        | Algorithm::TokenBucket(_)
-        | Algorithm::LeakyBucket(_)
-        | Algorithm::Concurrency(_) => {
-            hasher.part(&algorithm.window().span().as_nanos().to_le_bytes());
-        }
     }
 }

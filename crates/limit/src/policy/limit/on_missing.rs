@@ -12,7 +12,7 @@
 //!
 //! A skipped limit neither counts nor refuses the check. The skip is recorded in the limit's metrics, its `Tally`.
 
-use super::{Limit, key_builder::Origin};
+use super::{Limit, identity::Origin};
 use crate::{
     CounterRequest,
     key::KeyHash,

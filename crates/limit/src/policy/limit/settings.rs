@@ -7,7 +7,7 @@ use std::{
     fmt::Display,
 };
 
-use super::{Limit, key_builder::LimitIdentity};
+use super::{Limit, identity::LimitIdentity};
 use crate::{
     Fingerprint, HashKey, Nanos,
     policy::{

@@ -312,7 +312,7 @@ impl OverrideTable {
                 Column::Text => add_text(&mut key, name, &value, case),
                 Column::Mask(length) => {
                     // A real check has the credential. An operator who inspects a key may pass its mask instead.
-                    let given = builder.pasted_mask(name, attributes);
+                    let given = builder.masker().pasted_mask(name, attributes);
                     let mask = given.unwrap_or_else(|| Mask::of(&value, &self.hash_key));
                     match length {
                         MaskLength::Short => key.add_mask(name, mask.short()),
