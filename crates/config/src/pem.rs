@@ -1,5 +1,7 @@
 //! Reads the certificates or the private key in a PEM file.
 
+mod chain;
+
 use std::{
     fmt,
     path::{Path, PathBuf},
@@ -8,16 +10,13 @@ use std::{
 use rustls::{
     RootCertStore,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
-    server::ParsedCertificate,
 };
-use x509_parser::{parse_x509_certificate, x509::X509Version};
 
+use self::chain::ChainError;
 use super::{ConfigError, Secret, folder::unreadable, source::read_lossy};
 
 const NOT_PEM: &str = "it is binary, but PEM is expected; convert PKCS#12 (.pfx, .p12) with \
     `openssl pkcs12 -nodes -in FILE`, or DER with `openssl x509 -inform der -in FILE` (`openssl pkey` for a key)";
-const OLD_VERSION: &str = "the certificate must have X.509 version 3; issue it again with a subjectAltName, \
-    such as with `openssl x509 -req -copy_extensions copy` or `-extfile`";
 const UNSUPPORTED_KEY: &str = "unsupported key; use ECDSA on the curve P-256 or P-384, RSA with 2048 to 4096 bits, or Ed25519";
 
 /// A PEM file at one moment.
@@ -61,41 +60,17 @@ impl Pem {
             .key_provider
             .load_private_key(key.clone_key())
             .map_err(|_vague| key_file.invalid(UNSUPPORTED_KEY))?;
-        let mut rest = Vec::new();
-        for der in &certificates {
-            let parsed = parse_x509_certificate(der);
-            let (_, parsed) = parsed
-                .map_err(|error| self.invalid(format!("a certificate is damaged: {error}")))?;
-            rest.push((der, parsed));
-        }
-        let public_key = signer.public_key();
-        // A renewed certificate may have been appended to its predecessor.
-        let own = rest.extract_if(.., |(_, parsed)| {
-            Some(parsed.public_key().raw) == public_key.as_deref()
-        });
-        let newest = own.max_by_key(|(_, parsed)| parsed.validity.not_after);
-        let mut next = newest.is_some().then_some(rest.len());
-        rest.extend(newest);
-        let (der, leaf) = next.map(|index| &rest[index]).ok_or_else(|| {
-            key_file.invalid(format!(
+        let chain = chain::build(&certificates, signer.public_key().as_deref());
+        let chain = chain.map_err(|error| match error {
+            ChainError::NoLeaf => key_file.invalid(format!(
                 "cannot be used with `{}`: it is the key of no certificate in {}",
                 self.setting,
                 self.file.display()
-            ))
+            )),
+            ChainError::Damaged(_) | ChainError::OldVersion | ChainError::InvalidLeaf(_) => {
+                self.invalid(error)
+            }
         })?;
-        if leaf.version() != X509Version::V3 {
-            return Err(self.invalid(OLD_VERSION));
-        }
-        ParsedCertificate::try_from(*der).map_err(|error| self.invalid(error))?;
-        let mut chain = Vec::new();
-        while let Some(index) = next {
-            let (der, issued) = rest.remove(index);
-            chain.push(der.clone());
-            next = rest
-                .iter()
-                .position(|(_, parsed)| parsed.subject() == issued.issuer());
-        }
-        chain.extend(rest.into_iter().map(|(der, _)| der.clone()));
         Ok((chain, key))
     }
 
