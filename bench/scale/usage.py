@@ -84,7 +84,7 @@ def write_hours(node: Node, events: list[str], hours: int) -> tuple[list[Path], 
 def measure(node: Node, events: list[str], hours: int) -> tuple[float, float, float]:
     """Returns the MiB on disk, and the CPU seconds and peak MiB of the report."""
     files, units = write_hours(node, events, hours)
-    command = ["/usr/bin/time", "-f", "%U %S %M", node.binary, "usage", "--strict", "--json", *map(str, files)]
+    command = ["/usr/bin/time", "-f", "%U %S %M", node.binary, "usage", "--json", *map(str, files)]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     if result.returncode or sum(row["total_units"] for row in json.loads(result.stdout)["rows"]) != units:
         raise SystemExit(f"the report is wrong: {result.stderr}")

@@ -43,9 +43,6 @@ pub(crate) struct UsageArguments {
     /// Date or time at which metering began, so that a first invoice needs no earlier records
     #[arg(long, value_name = "TIME", requires = "from")]
     pub(crate) metering_began: Option<String>,
-    /// Has no effect
-    #[arg(long, hide = true)]
-    strict: bool,
     #[command(flatten)]
     pub(crate) format: UsageFormat,
 }

@@ -66,7 +66,6 @@ pub(crate) struct PoliciesCheckArguments {
 /// The command line as clap parses it. After `--envoy=DIR`, `file` holds the first attribute, so
 /// [`positionals`] reassigns the values.
 #[derive(Args)]
-#[expect(clippy::struct_excessive_bools, reason = "command line flags")]
 struct RawCheckArguments {
     /// The policy file or folder, or with --envoy a folder of YAML files
     #[arg(required_unless_present = "envoy")]
@@ -77,9 +76,6 @@ struct RawCheckArguments {
     /// Use the values as /v1/check does, instead of normalising them as forward-auth does
     #[arg(long)]
     as_given: bool,
-    /// Has no effect
-    #[arg(long, hide = true)]
-    strict: bool,
     /// Check a folder of envoyproxy/ratelimit configuration instead of a policy file
     #[arg(long, value_name = "DIR", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
     envoy: Option<Vec<PathBuf>>,
@@ -175,14 +171,14 @@ mod tests {
             ("--envoy dir", true, "dir", ""),
             ("dir --envoy", true, "dir", ""),
             ("--envoy=dir", true, "dir", ""),
-            ("--envoy --strict dir", true, "dir", ""),
+            ("--envoy --as-given dir", true, "dir", ""),
             ("--envoy -- -dir", true, "-dir", ""),
             ("--envoy dir a=1 b=2", true, "dir", "a:1 b:2"),
             ("dir --envoy a=1 b=2", true, "dir", "a:1 b:2"),
             ("dir a=1 --envoy b=2", true, "dir", "a:1 b:2"),
             ("--envoy=dir a=1", true, "dir", "a:1"),
             (
-                "--envoy=dir b=2 --strict a=1=x b=",
+                "--envoy=dir b=2 --as-given a=1=x b=",
                 true,
                 "dir",
                 "b:2 a:1=x b:",
@@ -207,7 +203,7 @@ mod tests {
             let plain = parse(envoy).unwrap();
             assert!(!plain.as_given && !plain.merge_domains);
             assert_eq!(plain.domain, None);
-            let line = format!("--as-given --merge-domains {envoy} --domain site --strict");
+            let line = format!("--as-given --merge-domains {envoy} --domain site");
             let full = parse(&line).unwrap();
             assert!(full.as_given && full.merge_domains);
             assert_eq!(full.domain.as_deref(), Some("site"));

@@ -1,6 +1,6 @@
 """Fails every request through a rolling restart and a split, and checks the bill (needs root).
 
-Behind one URL, the bill is exact or `usage --strict` says that it may be too high. With three, it
+Behind one URL, the bill is exact or `usage` says that it may be too high. With three, it
 is exact and passes. `tests/flood/run --refunds [INTEGRATION...]` starts this in a new network
 namespace, because it changes the firewall.
 """
@@ -118,14 +118,14 @@ def run(name: str, urls: int) -> str:
             assert payer.send() == 200
             for node in nodes.members:
                 node.stop(signal.SIGTERM)
-    command = [binary(), "usage", "--strict", "--json", *directory.glob("n*/events.jsonl")]
+    command = [binary(), "usage", "--json", *directory.glob("n*/events.jsonl")]
     usage = subprocess.run(command, capture_output=True, text=True, check=False)
     report = json.loads(usage.stdout)
     units: Counter[str] = Counter()
     for row in report["rows"]:
         units[row["attributes"]["ip"]] += row["units"]
     billed = sum(abs(units[customer.address]) for customer in failures.customers)
-    figures = f"{billed} of {len(failures.statuses)} billed, --strict exits with {usage.returncode}"
+    figures = f"{billed} of {len(failures.statuses)} billed, usage exits with {usage.returncode}"
     evidence = f"{figures}; {Counter(failures.statuses)}; {report['warnings']}; logs: {folder}"
     assert units[payer.address] == 1 and 500 in failures.statuses, evidence
     if urls == 3:

@@ -79,7 +79,7 @@ class Customers:
 
     def problem(self, binary: str, received: Path) -> str | None:
         """What the receiver's file lacks, once each customer has used four quarters."""
-        command = [binary, "usage", "--strict", "--json", "--by=period", str(received)]
+        command = [binary, "usage", "--json", "--by=period", str(received)]
         usage = subprocess.run(command, capture_output=True, text=True, check=False)
         if usage.returncode:
             return f"usage exited with {usage.returncode}: {usage.stderr[:2000]}"

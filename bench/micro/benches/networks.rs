@@ -74,7 +74,6 @@ fn policies(networks: Vec<String>) -> Policies {
     let algorithm = AlgorithmSpec::SlidingWindow {
         window: Nanos::from_millis(60_000),
         slices: 10,
-        hard: false,
     };
     let mut spec = LimitSpec::new("l", Amount::Fixed(1_000_000), algorithm);
     spec.key = vec!["ip".to_owned()];

@@ -165,7 +165,7 @@ def test_a_trial_across_the_first_gets_its_units_once(business):
     business.add_plan("trial", 500, "Plan(0, Decimal(0))")
     with (business.folder / "policies.toml").open("a") as policies:
         policies.write(block("overrides", "Offer a trial"))
-    business.run("tollgate policies check --strict policies.toml")
+    business.run("tollgate policies check policies.toml")
     with business.running():
         assert business.reports(15, "initech", "trial") == 15
     with business.running("2026-12-30 19:00:00"):

@@ -121,6 +121,6 @@ def test_a_failure_before_the_body_costs_nothing_unless_the_end_user_has_left(ki
             assert "sendfile\n" in log.read_text() or not command.startswith(GUNICORN)
         node.terminate()
         node.wait()
-    report = subprocess.check_output([binary(), "usage", "--strict", "--csv", tmp_path / "usage.jsonl"], text=True)
+    report = subprocess.check_output([binary(), "usage", "--csv", tmp_path / "usage.jsonl"], text=True)
     bill = {row["user"][1:]: int(row["units"]) for row in csv.DictReader(report.splitlines())}
     assert {path: bill.get(path, 0) for path in expected} == quotas

@@ -31,7 +31,7 @@ def example(tmp_path):
 
 
 def test_the_examples_own_tests_pass(example):
-    subprocess.run([binary(), "policies", "check", "--strict", "policies.toml"], cwd=example, check=True)
+    subprocess.run([binary(), "policies", "check", "policies.toml"], cwd=example, check=True)
     subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=example, check=True)
 
 

@@ -48,7 +48,6 @@ pub(crate) fn spec(name: &str, limit: u64, window_ms: u64, key: &[&str]) -> Limi
             AlgorithmSpec::SlidingWindow {
                 window: Nanos::from_millis(window_ms),
                 slices: 10,
-                hard: false,
             },
         )
     }

@@ -103,8 +103,6 @@ pub struct NodeSettings {
     pub envoy: Option<EnvoySettings>,
     /// Further settings of the listeners and of Envoy's service.
     pub front_ends: FrontEndOptions,
-    /// The settings in the file that no longer have an effect.
-    pub retired: Vec<&'static str>,
     /// Whether untrusted Envoy and Redis callers may refund.
     pub open_refunds: bool,
     /// The log's filter and format.
@@ -275,7 +273,6 @@ impl NodeSettings {
             #[cfg(feature = "http-client")]
             events: raw.events.validate(source)?,
             front_ends: front_ends::options(source, raw, environment, &http, &grpc, &redis)?,
-            retired: raw.retired_settings(),
             http_port: Some(http.listen),
             http,
             grpc,

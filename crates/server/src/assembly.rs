@@ -97,12 +97,6 @@ impl Startup {
         {
             warn!(%error, "cannot generate an operator token: set http.token_file");
         }
-        if !file.retired.is_empty() {
-            warn!(
-                settings = file.retired.join(", "),
-                "ignoring retired settings: remove them, and see CHANGELOG.md"
-            );
-        }
         if file.policies.policies.is_empty() {
             warn!(
                 file = file

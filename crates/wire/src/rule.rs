@@ -28,7 +28,7 @@ pub(crate) enum RawAlgorithm<'a> {
         limit: u64,
         window_nanos: u64,
         slices: u8,
-        /// Only 0.10.0 reads this. Without it, that release would exceed the limit.
+        /// Has no effect, but is part of the stored format.
         hard: bool,
     },
     SlidingLog {

@@ -82,7 +82,7 @@ fn each_limit_of_the_guide_refuses_its_crawler_and_spares_the_others() {
         add(spared, 0, "admitted");
     }
     host.write("cases.csv", cases);
-    host.run("policies check --strict policies.toml");
+    host.run("policies check policies.toml");
     host.run("backtest --policies policies.toml --log cases.csv --expect");
 }
 
@@ -108,7 +108,7 @@ fn a_rule_that_would_not_apply_gets_a_note_and_passes_strict() {
         );
         assert_exit(
             host.directory.path(),
-            "policies check --strict policies.toml",
+            "policies check policies.toml",
             0,
             advice,
         );
@@ -202,7 +202,7 @@ fn a_list_reads_the_same_however_it_is_saved() {
             }
         }
         host.write("cases.csv", cases);
-        host.run("policies check --strict p");
+        host.run("policies check p");
         host.run("backtest --policies p --log cases.csv --expect");
     }
 }

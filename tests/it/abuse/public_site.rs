@@ -64,7 +64,7 @@ fn the_guide_quotes_the_policy_and_the_readme_links_the_log_settings() {
 #[test]
 fn the_policy_spares_the_visitors_and_refuses_the_abusers() {
     let folder = Path::new(FOLDER);
-    let checked = assert_exit(folder, "policies check --strict policies.toml", 0, "valid");
+    let checked = assert_exit(folder, "policies check policies.toml", 0, "valid");
     assert!(!checked.contains("info:"), "{checked}");
     let readme = example("README.md");
     let tests = Vec::from_iter(

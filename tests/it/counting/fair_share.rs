@@ -354,9 +354,9 @@ fn mistakes_are_errors_and_poor_settings_warnings() {
             words,
         );
     };
-    assert_check(good.clone(), "--strict", 0, "valid");
+    assert_check(good.clone(), "", 0, "valid");
     let metered = good.clone() + "meter = true";
-    assert_check(metered, "--strict", 0, "write meter_tenants = true");
+    assert_check(metered, "", 0, "write meter_tenants = true");
     let unshared = format!("{BUCKET}{SLOW}meter_tenants = true");
     assert_check(unshared, "", 2, "meter_tenants: requires fair_by");
     for (text, words) in [

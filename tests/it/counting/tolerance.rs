@@ -117,7 +117,7 @@ fn a_limit_that_makes_tolerant_checks_wait_gets_a_note() {
     ] {
         let policies = format!("{EXACT}tolerance = 0.05\nmatch.path = '/search'\n{other}{fields}");
         host.write("p.toml", policies);
-        let command = "policies check --strict p.toml";
+        let command = "policies check p.toml";
         let output = assert_exit(
             host.directory.path(),
             command,

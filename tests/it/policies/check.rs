@@ -35,7 +35,6 @@ fn a_strict_check_prints_notes_and_what_an_ambiguous_path_loses() {
         let output = run(&[
             "policies",
             "check",
-            "--strict",
             policies.path().to_str().unwrap(),
             request,
         ]);
@@ -65,7 +64,6 @@ fn policies_check_prints_warnings_and_normalises_the_request() {
     assert!(text(&output.stderr).starts_with("warning: "));
     assert!(text(&output.stdout).ends_with("counter: query.k=1\n"));
     assert!(text(&check(&["--as-given", "path=//a"]).stdout).ends_with("does not match\n"));
-    assert_eq!(check(&["--strict"]).status.code(), Some(2));
 }
 
 #[test]

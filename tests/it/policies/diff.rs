@@ -31,7 +31,6 @@ const EDITS: &[(&str, &str, &str, &str)] = &[
     (SLIDING, "['user']", "[['account', 'user']]", "counts restart, some overrides may end (key [user] to [account or user])"),
     (SLIDING, "", "algorithm = 'sliding-log'", "counts restart (algorithm sliding-window to sliding-log, slices removed)"),
     (SLIDING, "", "slices = 20", "counts restart (slices 10 to 20)"),
-    (SLIDING, "", "hard = true", "hard set to true, counts kept"),
     (SLIDING, "", "match.plan = 'free'", "match added, counts kept"),
     (SLIDING, "", "except.api_key = 'secret'", "except added, counts kept"),
     (SLIDING, "", "absent = ['trial']", "absent set to trial, counts kept"),

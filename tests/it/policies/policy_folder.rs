@@ -147,7 +147,7 @@ fn commands_read_a_folder_and_reject_any_mistake_in_it() {
     for ignored in ["README.md", "t0.toml~", ".#t0.toml"] {
         fs::write(path.join(ignored), "not TOML").unwrap();
     }
-    assert_exit(path, "policies check --strict .", 0, "policies: 3");
+    assert_exit(path, "policies check .", 0, "policies: 3");
     fs::write(
         path.join("log"),
         include_str!("../../data/access-excerpt.log"),
@@ -157,7 +157,7 @@ fn commands_read_a_folder_and_reject_any_mistake_in_it() {
     assert_exit(path, backtest, 0, "t1");
 
     fs::create_dir(path.join("team")).unwrap();
-    assert_exit(path, "policies check --strict .", 2, "subfolders");
+    assert_exit(path, "policies check .", 2, "subfolders");
 
     write(path, "u", "[[policy]]\nname = 't0'\ndeny_status = 403");
     assert_exit(path, "policies check .", 2, "already defined in ./t0.toml");

@@ -34,14 +34,6 @@ fn the_node_settings_match_the_parser() {
             actual.insert(format!("{table}.{field}"));
         }
     }
-    // Only the changelog names a retired setting.
-    for retired in [
-        "events.compress",
-        "events.cutoff_as_threshold",
-        "http.unloaded_policy_status",
-    ] {
-        assert!(actual.remove(retired) && include_str!("../../../CHANGELOG.md").contains(retired));
-    }
     assert_same(&documented, &actual);
 }
 

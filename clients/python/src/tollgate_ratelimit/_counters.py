@@ -198,7 +198,7 @@ def _inline_limit(strategy: Strategy, key: str) -> dict[str, Any]:
     if strategy == "fixed":
         limit["algorithm"] = "fixed-window"
     elif strategy == "moving":
-        limit.update({"algorithm": "sliding-log"} if amount <= _MAX_SLIDING_LOG else {"hard": True, "slices": 60})
+        limit.update({"algorithm": "sliding-log"} if amount <= _MAX_SLIDING_LOG else {"slices": 60})
     return limit
 
 

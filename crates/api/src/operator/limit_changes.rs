@@ -167,6 +167,7 @@ impl LimitOutline {
         }
         self.templates.clone_from(&new.templates);
         self.folds.clone_from(&new.folds);
+        self.settings.remove("hard");
         for (name, value) in &new.settings {
             let is_hash = value.starts_with(HASHED_SETTING) && self.settings.contains_key(name);
             let is_new = name.starts_with("ignore_case of route.")

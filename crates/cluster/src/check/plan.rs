@@ -125,7 +125,6 @@ pub(crate) mod tests {
         let algorithm = AlgorithmSpec::SlidingWindow {
             window: Nanos::from_millis(60_000),
             slices: 10,
-            hard: false,
         };
         let spec = LimitSpec::new(name, Amount::Fixed(10), algorithm);
         Arc::new(Limit::new("api", spec, &HashKey::new([0; 16])).unwrap())

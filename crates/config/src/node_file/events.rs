@@ -76,10 +76,6 @@ pub(super) struct RawEvents {
     webhook_token_file: Option<Spanned<String>>,
     webhook_types: Option<Spanned<Vec<EventType>>>,
     webhook_batch: Option<Spanned<bool>>,
-    /// Retired.
-    pub(super) compress: Option<serde::de::IgnoredAny>,
-    /// Retired.
-    pub(super) cutoff_as_threshold: Option<serde::de::IgnoredAny>,
     max_disk_mb: Option<Spanned<Whole>>,
     usage_interval: Option<Spanned<Span>>,
 }

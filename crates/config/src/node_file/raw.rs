@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use serde::{Deserialize, de::IgnoredAny};
+use serde::Deserialize;
 use toml::Spanned;
 
 use super::{persistence::RawPersistence, tokens::RawToken};
@@ -49,27 +49,6 @@ pub(super) struct RawNode {
     pub(super) traces: Option<RawTraces>,
 }
 
-impl RawNode {
-    /// The settings in the file that no longer have an effect. They still load, so that an upgrade stops no node.
-    pub(super) fn retired_settings(&self) -> Vec<&'static str> {
-        let settings = [
-            (
-                "http.unloaded_policy_status",
-                self.http.unloaded_policy_status,
-            ),
-            #[cfg(feature = "http-client")]
-            (
-                "events.cutoff_as_threshold",
-                self.events.cutoff_as_threshold,
-            ),
-            #[cfg(feature = "http-client")]
-            ("events.compress", self.events.compress),
-        ];
-        let present = settings.into_iter().filter(|(_, value)| value.is_some());
-        present.map(|(name, _)| name).collect()
-    }
-}
-
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawHttp {
@@ -85,8 +64,6 @@ pub(super) struct RawHttp {
     pub(super) require_token: Option<Spanned<bool>>,
     #[serde(default)]
     pub(super) open_on_loopback: bool,
-    /// Retired.
-    unloaded_policy_status: Option<IgnoredAny>,
     #[serde(default)]
     pub(super) proxy_passes_close: bool,
     pub(super) trusted_proxies: Option<Vec<Spanned<String>>>,

@@ -108,7 +108,6 @@ fn a_wrong_share_is_named() {
 #[test]
 fn a_setting_that_needs_exact_counts_excludes_a_tolerance() {
     for line in [
-        "hard = true",
         "algorithm = 'sliding-log'",
         "algorithm = 'leaky-bucket'",
         "ban = { for = '1h', after = 3 }",

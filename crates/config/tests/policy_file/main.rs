@@ -146,11 +146,6 @@ const EXAMPLES: &[Example] = &[
         error_line: "p.toml:5:10: slices: out of range; a whole number from 1 to 60",
     },
     Example {
-        right: "limit = 5\nwindow = \"1m\"\nslices = 2\nhard = true",
-        wrong: "limit = 5\nwindow = \"1m\"\nslices = 1\nhard = true",
-        error_line: "p.toml:6:8: hard: needs at least two slices; set slices = 2 or more",
-    },
-    Example {
         right: "algorithm = \"sliding-log\"\nlimit = 10000\nwindow = \"1m\"",
         wrong: "algorithm = \"sliding-log\"\nlimit = 10001\nwindow = \"1m\"",
         error_line: "p.toml:4:9: limit: 10001 is too large: a sliding log keeps an entry for each check; at most 10000",

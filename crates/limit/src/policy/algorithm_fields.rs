@@ -9,6 +9,7 @@ pub struct AlgorithmFields {
     pub calendar: Option<CalendarUnit>,
     pub time_zone: Option<String>,
     pub slices: Option<u64>,
+    /// Accepted, and ignored.
     pub hard: Option<bool>,
     pub burst: Option<Amount>,
     pub queue: Option<u64>,
@@ -23,7 +24,6 @@ impl AlgorithmFields {
             AlgorithmKind::SlidingWindow => AlgorithmSpec::SlidingWindow {
                 window: self.window?,
                 slices: self.slices.unwrap_or(DEFAULT_SLICES),
-                hard: self.hard.unwrap_or(false),
             },
             AlgorithmKind::SlidingLog => AlgorithmSpec::SlidingLog {
                 window: self.window?,

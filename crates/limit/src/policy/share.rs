@@ -95,11 +95,11 @@ pub(super) fn validate(spec: &LimitSpec) -> Result<(), SpecError> {
 /// The first setting that requires the owner to decide every admission.
 fn exact_setting(spec: &LimitSpec) -> Option<&'static str> {
     let algorithm = match spec.algorithm {
-        AlgorithmSpec::SlidingWindow { hard, .. } => hard.then_some("hard = true"),
         AlgorithmSpec::SlidingLog { .. } => Some("algorithm \"sliding-log\""),
         AlgorithmSpec::LeakyBucket { .. } => Some("algorithm \"leaky-bucket\""),
         AlgorithmSpec::Concurrency { .. } => Some("algorithm \"concurrency\""),
-        AlgorithmSpec::FixedWindow { .. }
+        AlgorithmSpec::SlidingWindow { .. }
+        | AlgorithmSpec::FixedWindow { .. }
         | AlgorithmSpec::CalendarWindow { .. }
         | AlgorithmSpec::TokenBucket { .. } => None,
     };

@@ -266,8 +266,6 @@ pub enum AlgorithmSpec {
         window: Nanos,
         /// From 1 to 60; [`DEFAULT_SLICES`](crate::DEFAULT_SLICES) by default.
         slices: u64,
-        /// Changes no count, but rejects settings that could exceed the limit.
-        hard: bool,
     },
     /// An entry for each admitted check.
     SlidingLog {

@@ -22,7 +22,6 @@ pub(crate) fn spec(name: &str, key: &[&str]) -> LimitSpec {
     let algorithm = AlgorithmSpec::SlidingWindow {
         window: Nanos::from_millis(60_000),
         slices: 10,
-        hard: false,
     };
     LimitSpec {
         key: key.iter().map(|&attribute| attribute.to_owned()).collect(),

@@ -47,8 +47,7 @@ pub(super) fn compile_algorithm(
         AlgorithmSpec::SlidingWindow {
             window,
             slices,
-            hard,
-        } => compile_sliding_window(limit, *window, *slices, *hard)?,
+        } => compile_sliding_window(limit, *window, *slices)?,
         AlgorithmSpec::SlidingLog { window } => {
             validate_log_limit(field, limit)?;
             let window = compile_window("window", *window)?;
@@ -84,7 +83,6 @@ fn compile_sliding_window(
     limit: u64,
     window: Nanos,
     slices: u64,
-    hard: bool,
 ) -> Result<Algorithm, SpecError> {
     let window = compile_window("window", window)?;
     let slices = u8::try_from(slices)
@@ -94,10 +92,6 @@ fn compile_sliding_window(
         let expected = "a whole number from 1 to 60";
         return Err(SpecError::new("slices", "out of range", expected));
     };
-    if hard && slices < 2 {
-        let problem = "needs at least two slices";
-        return Err(SpecError::new("hard", problem, "set slices = 2 or more"));
-    }
     Ok(Algorithm::SlidingWindow(SlidingWindow {
         limit,
         window,

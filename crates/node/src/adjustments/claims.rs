@@ -287,7 +287,6 @@ fn limit(lifetime: Nanos, hash_key: &HashKey) -> Result<Arc<Limit>, SpecError> {
     let algorithm = AlgorithmSpec::SlidingWindow {
         window: lifetime.saturating_add(RECEIPT_CLOCK_SKEW),
         slices: 1,
-        hard: false,
     };
     let spec = LimitSpec {
         key: vec![ID.to_owned()],

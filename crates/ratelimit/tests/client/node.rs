@@ -332,7 +332,6 @@ fn decided(name: &str, window: Nanos, verdict: Verdict) -> LimitCheck {
     let algorithm = AlgorithmSpec::SlidingWindow {
         window,
         slices: 10,
-        hard: false,
     };
     let spec = LimitSpec {
         key: vec!["ip".to_owned()],

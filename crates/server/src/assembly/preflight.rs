@@ -83,12 +83,6 @@ fn invalid_certificates(file: &NodeSettings) -> impl Iterator<Item = StartError>
 fn upgrade_steps(file: &NodeSettings) -> Vec<String> {
     let of_policies = file.policies.settings.upgrade_steps.iter();
     let mut steps = Vec::from_iter(of_policies.map(ToString::to_string));
-    if !file.retired.is_empty() {
-        steps.push(format!(
-            "remove these settings, which have no effect: {}",
-            file.retired.join(", ")
-        ));
-    }
     let policies = &file.policies.policies;
     if policies.policy(RECIPE_POLICY).is_some() {
         steps.push(format!(

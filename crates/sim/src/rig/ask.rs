@@ -29,7 +29,6 @@ pub const fn window(window: Nanos) -> AlgorithmSpec {
     AlgorithmSpec::SlidingWindow {
         window,
         slices: 10,
-        hard: false,
     }
 }
 

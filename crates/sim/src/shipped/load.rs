@@ -32,7 +32,6 @@ pub(super) fn limits(seed: u64) -> Vec<LimitSpec> {
     let soft = SlidingWindow {
         window: seconds(5),
         slices: 10,
-        hard: false,
     };
     let token = |window: Nanos, burst: Option<u64>| TokenBucket {
         window,

@@ -166,7 +166,6 @@ fn spec(fallback: Fallback) -> LimitSpec {
             AlgorithmSpec::SlidingWindow {
                 window: Nanos::from_millis(3_600_000),
                 slices: 10,
-                hard: true,
             },
         )
     }

@@ -29,7 +29,6 @@ fn run(nodes: u8, scenario: impl AsyncFnOnce(&Rig)) {
     let weighted = AlgorithmSpec::SlidingWindow {
         window: MONTH,
         slices: 10,
-        hard: false,
     };
     let login = LimitSpec {
         count: Counted::Failures,

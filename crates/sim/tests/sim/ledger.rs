@@ -312,7 +312,6 @@ fn limits() -> Vec<LimitSpec> {
     let sliding = AlgorithmSpec::SlidingWindow {
         window: Nanos::from_millis(150_000),
         slices: 30,
-        hard: false,
     };
     let token = AlgorithmSpec::TokenBucket {
         window: day,

@@ -38,7 +38,6 @@ impl SmallCluster {
         let large = AlgorithmSpec::SlidingWindow {
             window: HOUR,
             slices: 60,
-            hard: false,
         };
         let settings = Settings {
             limits: vec![

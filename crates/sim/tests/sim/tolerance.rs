@@ -29,7 +29,6 @@ const LIMIT: u64 = 6_000;
 const SLIDING: AlgorithmSpec = AlgorithmSpec::SlidingWindow {
     window: WINDOW,
     slices: 10,
-    hard: false,
 };
 const FIXED: AlgorithmSpec = AlgorithmSpec::FixedWindow { window: WINDOW };
 const BUCKET: AlgorithmSpec = AlgorithmSpec::TokenBucket {

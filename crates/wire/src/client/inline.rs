@@ -74,7 +74,7 @@ pub enum InlineAlgorithm<'a> {
         window_nanos: u64,
         /// Slices of the window, 1 to 60.
         slices: u8,
-        /// Whether the oldest slice counts in full; needs two slices at least.
+        /// Has no effect.
         hard: bool,
     },
     /// One entry per admitted check. The limit is at most 10,000.
@@ -123,11 +123,10 @@ impl From<&InlineAlgorithm<'_>> for AlgorithmSpec {
             InlineAlgorithm::SlidingWindow {
                 window_nanos,
                 slices,
-                hard,
+                hard: _,
             } => Self::SlidingWindow {
                 window: Nanos::new(*window_nanos),
                 slices: u64::from(*slices),
-                hard: *hard,
             },
             InlineAlgorithm::SlidingLog { window_nanos } => Self::SlidingLog {
                 window: Nanos::new(*window_nanos),

@@ -281,7 +281,6 @@ fn inline_defaults_match_policy_files() {
     let usual = AlgorithmSpec::SlidingWindow {
         window: Nanos::from_millis(60_000),
         slices: DEFAULT_SLICES,
-        hard: false,
     };
     assert_eq!(AlgorithmSpec::from(&limit.algorithm), usual);
     assert_eq!(limit.fallback, Fallback::default());

@@ -281,7 +281,6 @@ pub(crate) fn limit(name: &str) -> Arc<Limit> {
             AlgorithmSpec::SlidingWindow {
                 window: Nanos::from_millis(60_000),
                 slices: 10,
-                hard: false,
             },
         )
     };

@@ -36,14 +36,14 @@ fn numbers(policy: &str) -> Vec<u64> {
     values.map(|value| value.parse().unwrap()).collect()
 }
 
-/// The clients that the policy refuses once it is live. In both modes, it must pass `--strict`.
+/// The clients that the policy refuses once it is live. In both modes, it must pass `policies check`.
 fn refused_clients(policy: &str, traffic: &Traffic) -> BTreeSet<String> {
     let files = Files::new(&traffic.log(COMBINED), "");
     for text in [policy, &policy.replace("shadow = true\n", "")] {
         fs::write(&files.policies, text).unwrap();
         assert_exit(
             files.folder.path(),
-            "policies check --strict policies.toml",
+            "policies check policies.toml",
             0,
             "valid",
         );

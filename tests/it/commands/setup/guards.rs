@@ -119,7 +119,7 @@ fn a_check_fails_for_a_limit_that_cannot_work_or_whose_key_the_visitor_chooses()
             "policies.toml",
             format!("attributes.from_caller = ['{name}']\n{policies}"),
         );
-        host.run("policies check --strict policies.toml");
+        host.run("policies check policies.toml");
     }
     for all in ["0.0.0.0/0", "::/0"] {
         let cause = "lets each visitor choose their own address";

@@ -29,7 +29,7 @@ const PLANS: &str = "[[limit]]\nname = 'quota'\nkey = ['customer']\ncost = 'toke
 pub(super) fn report(dev: &Dev) -> Value {
     let mut usage = tollgate();
     usage
-        .args(["usage", "--json", "--strict", "--by=period"])
+        .args(["usage", "--json", "--by=period"])
         .args(files(&dev.folder.join("events")));
     let output = usage.output().unwrap();
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -200,7 +200,7 @@ fn invoices_are_exact_through_an_upgrade_a_renewal_and_a_crash() {
     }
     assert_exit(
         &dev.folder,
-        "usage --strict events/n2.jsonl",
+        "usage events/n2.jsonl",
         1,
         "n3 was a member at 2",
     );
@@ -212,7 +212,7 @@ fn a_first_report_is_strict_once_it_states_when_metering_began() {
     charge(&mut dev.node(0), ["42"], 7);
     dev.stop(0);
     let usage = |flags: &str, code, words| {
-        let command = format!("usage --strict --csv --from 2020-01-01 events/n1.jsonl{flags}");
+        let command = format!("usage --csv --from 2020-01-01 events/n1.jsonl{flags}");
         assert_exit(&dev.folder, &command, code, words)
     };
     let printed = usage("", 1, "pass that time to --metering-began");
@@ -241,7 +241,7 @@ async fn the_first_invoice_passes_only_with_the_true_beginning_and_all_files() {
     let usage = |files: &[String], began: &str, code, words| {
         fs::write(world.folder.path().join("all"), files.concat()).unwrap();
         let command = format!(
-            "usage --strict --by period --whole --from 2026-10-01 --to 2026-12-01 --csv all --metering-began {began}"
+            "usage --by period --whole --from 2026-10-01 --to 2026-12-01 --csv all --metering-began {began}"
         );
         assert_exit(world.folder.path(), &command, code, words);
     };
@@ -472,7 +472,7 @@ fn unchecked_requests_are_named_with_their_number() {
     );
     dev.stop(0);
     let words = "applications admitted 300 requests unchecked";
-    assert_exit(&dev.folder, "usage --strict events/n1.jsonl", 1, words);
+    assert_exit(&dev.folder, "usage events/n1.jsonl", 1, words);
 }
 
 #[test]
@@ -536,5 +536,5 @@ fn undelivered_adjustments_are_named_with_their_number() {
     report("GET /v1/forward-auth/default", "100");
     dev.stop(0);
     let words = "could not deliver 7 refunds or settlements, so the bill may be too high";
-    assert_exit(&dev.folder, "usage --strict events/n1.jsonl", 1, words);
+    assert_exit(&dev.folder, "usage events/n1.jsonl", 1, words);
 }

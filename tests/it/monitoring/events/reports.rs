@@ -265,7 +265,7 @@ fn it_fails_only_for_what_the_range_lacks() {
         let printed = usage(&file, flags, code);
         assert!(printed.contains(words), "{flags}: {printed}");
     }
-    assert!(usage(fixture(), "--strict", 1).contains("0.4.0 cannot be checked"));
+    assert!(usage(fixture(), "", 1).contains("0.4.0 cannot be checked"));
 }
 
 #[test]
@@ -292,7 +292,7 @@ fn other_nodes_reveal_one_that_fell_silent_or_began_late() {
         checkpoint("n1", 4, "01-03T01", json!({})),
     ]
     .concat();
-    let printed = usage(&file, "--strict", 1);
+    let printed = usage(&file, "", 1);
     assert!(
         printed.contains("n2 had no metered limit between"),
         "{printed}"
@@ -301,7 +301,7 @@ fn other_nodes_reveal_one_that_fell_silent_or_began_late() {
         printed.contains("n2 end at 2026-01-01T05:00:00Z without a stop"),
         "{printed}"
     );
-    let later = usage(&file, "--strict --from 2026-01-02 --by day --json", 0);
+    let later = usage(&file, "--from 2026-01-02 --by day --json", 0);
     assert!(
         later.contains(r#"02","whole_period":true"#)
             && later.contains(r#"03","whole_period":false"#),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use super::{FILE, QUOTA, WITHIN, charge, start, written};
-use crate::{harness::Host, harness::until, protocols::listeners::kill};
+use crate::{harness::until, protocols::listeners::kill};
 
 #[test]
 #[ignore = "slow"]
@@ -109,8 +109,8 @@ fn a_hovering_key_is_reported_once_in_each_window() {
 }
 
 /// The thresholds and the cutoffs of a key that is refused below its thresholds, before and after its limit is raised.
-fn notices_of_early_refusals(settings: &str) -> [Value; 2] {
-    let mut dev = start(1, QUOTA, &format!("{FILE}\n{settings}"));
+fn notices_of_early_refusals() -> [Value; 2] {
+    let mut dev = start(1, QUOTA, FILE);
     let mut node = dev.node(0);
     charge(&mut node, ["a"], 5_000);
     charge(&mut node, ["a"; 3], 6);
@@ -132,34 +132,11 @@ fn notices_of_early_refusals(settings: &str) -> [Value; 2] {
 
 #[test]
 fn a_refusal_below_a_threshold_is_a_cutoff_and_a_new_size_gives_new_notices() {
-    let [thresholds, cutoffs] = notices_of_early_refusals("");
+    let [thresholds, cutoffs] = notices_of_early_refusals();
     let expected = json!([[0.8, 100, 86, false], [1, 100, 100, false]]);
     assert_eq!(thresholds, expected);
     let expected = json!([[0.8, 10, 6, true], [1, 10, 6, true], [1, 100, 86, true]]);
     assert_eq!(cutoffs, expected);
-}
-
-#[test]
-fn retired_settings_load_with_one_warning_and_have_no_effect() {
-    assert_eq!(
-        notices_of_early_refusals("cutoff_as_threshold = true"),
-        notices_of_early_refusals("")
-    );
-
-    let host = Host::new();
-    host.write("secret", host.run("keygen"));
-    let retired = "http.unloaded_policy_status = 404\nevents.cutoff_as_threshold = true";
-    host.write(
-        "node.toml",
-        format!("secret_file = 'secret'\nevents.file = 'events.jsonl'\n{retired}"),
-    );
-    let _node = host.start("--config node.toml");
-    host.until_logged("see CHANGELOG.md", 1);
-    assert_eq!(host.logged("retired"), 1);
-    assert_eq!(
-        host.logged("http.unloaded_policy_status, events.cutoff_as_threshold"),
-        1
-    );
 }
 
 #[test]

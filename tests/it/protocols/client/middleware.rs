@@ -344,7 +344,7 @@ fn refunds_that_were_given_up_fail_a_strict_report() {
     runtime.block_on(send(&site, "GET /200"));
     cluster.stop(0);
     let words = "could not deliver 1 refunds or settlements";
-    assert_exit(&cluster.folder, "usage --strict usage.jsonl", 1, words);
+    assert_exit(&cluster.folder, "usage usage.jsonl", 1, words);
     let events = fs::read_to_string(cluster.folder.join("usage.jsonl")).unwrap();
     assert_eq!(events.matches(r#""undelivered":1,"#).count(), 1);
 }

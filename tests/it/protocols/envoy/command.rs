@@ -105,13 +105,13 @@ fn subfolders_are_read_and_their_invalid_files_fail() {
     fs::write(folder.join("site.yaml"), LIMITS).unwrap();
     let front = "\u{feff}name: front\r\ndomain: front\r\ndescriptors: [{key: k, rate_limit: {unit: HOUR, requests_per_unit: 7}}]";
     fs::write(folder.join("a/b/front.yaml"), front).unwrap();
-    assert_check(folder, "--strict --domain front k=1", 0, "7 per hour");
+    assert_check(folder, "--domain front k=1", 0, "7 per hour");
 
     fs::write(folder.join("a/backup.yaml"), LIMITS).unwrap();
     fs::write(folder.join("a/binary"), [0xff]).unwrap();
     assert_check(
         folder,
-        "--strict",
+        "",
         2,
         "backup.yaml:1:1: domain: duplicate domain",
     );

@@ -16,10 +16,6 @@ pub(super) fn add(schemas: &mut Value) {
     schemas["Limit"]["allOf"] = json!([{"oneOf": algorithms()}]);
     schemas["Limit"]["dependentSchemas"] = json!({
         "share": {"properties": {"fallback": {"const": "local"}}},
-        "hard": {
-            "if": {"properties": {"hard": {"const": true}}},
-            "then": {"properties": {"slices": {"minimum": 2}}},
-        },
         "queue": {"properties": {"queue": {"exclusiveMaximum": MAX_UNITS}}},
         "algorithm": {
             "if": {"properties": {"algorithm": {"enum": ["sliding-log", "concurrency"]}}},

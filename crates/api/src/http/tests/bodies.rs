@@ -142,7 +142,6 @@ async fn an_invalid_inline_limit_names_the_field() {
         (named(",\"slices\":0"), "limit.slices", "1 to 60"),
         (named(",\"slices\":61"), "limit.slices", "1 to 60"),
         (named(",\"slices\":-1"), "limit.slices", "1 to 60"),
-        (named(",\"hard\":true,\"slices\":1"), "limit.hard", "slices"),
         (named(",\"hard\":\"yes\""), "limit.hard", "true or false"),
         (
             named(",\"fallback\":\"panic\""),

@@ -60,7 +60,7 @@ fn attribute_of_variable(name: &str) -> Option<String> {
         "http_host" | "http.request.host" | "server_name" => "host",
         "http_method" | "http.request.method" | "request_method" => "method",
         "http_path" | "http.request.uri.path" => "path",
-        // With `$`, these would become warnings, and fail files that passed `--strict`.
+        // With `$`, these would become warnings, and fail files that pass `policies check`.
         "query" | "query_string" | "args" if bare == name => "url.query",
         "http_route" | "http_status" => return None,
         _ => {

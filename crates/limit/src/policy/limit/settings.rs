@@ -65,11 +65,11 @@ impl Settings {
         let rules = &spec.attribute_rules;
         self.amount("limit", Some(&spec.limit), rules);
         match &spec.algorithm {
-            AlgorithmSpec::SlidingWindow { hard, .. } => self.flag("hard", *hard),
             AlgorithmSpec::TokenBucket { burst, .. } => self.amount("burst", burst.as_ref(), rules),
             AlgorithmSpec::LeakyBucket { queue, .. } => self.text("queue", *queue),
             AlgorithmSpec::Concurrency { ttl } => self.flag("endless leases", ttl.is_none()),
-            AlgorithmSpec::SlidingLog { .. }
+            AlgorithmSpec::SlidingWindow { .. }
+            | AlgorithmSpec::SlidingLog { .. }
             | AlgorithmSpec::FixedWindow { .. }
             | AlgorithmSpec::CalendarWindow { .. } => {}
         }

@@ -25,37 +25,31 @@ fn inline(name: &str, key: &[&str]) -> Limit {
     Limit::inline(spec(name, key), &HASH_KEY).expect("a valid spec")
 }
 
-fn with(change: impl FnOnce(&mut u64, &mut Nanos, &mut u64, &mut bool)) -> LimitSpec {
+fn with(change: impl FnOnce(&mut u64, &mut Nanos, &mut u64)) -> LimitSpec {
     let mut spec = spec("per-user", &["user", "ip"]);
     let AlgorithmSpec::SlidingWindow {
         window,
         slices,
-        hard,
     } = &mut spec.algorithm
     else {
         panic!("{spec:?} is no sliding window");
     };
     let mut limit = 100;
-    change(&mut limit, window, slices, hard);
+    change(&mut limit, window, slices);
     spec.limit = Amount::Fixed(limit);
     spec
 }
 
 #[test]
 fn a_changed_number_keeps_the_counter_and_a_changed_window_does_not() {
-    let known = configured("api", with(|_, _, _, _| ()));
-    for same in [
-        with(|limit, _, _, _| *limit = 5),
-        with(|_, _, _, hard| *hard = true),
-    ] {
-        assert_eq!(configured("api", same), known);
-    }
+    let known = configured("api", with(|_, _, _| ()));
+    assert_eq!(configured("api", with(|limit, _, _| *limit = 5)), known);
     let named = |name, key: &[&str]| configured("api", spec(name, key));
-    let longer = with(|_, window, _, _| *window = Nanos::from_millis(60_001));
+    let longer = with(|_, window, _| *window = Nanos::from_millis(60_001));
     for other in [
         configured("api", longer),
-        configured("api", with(|_, _, slices, _| *slices = 11)),
-        configured("web", with(|_, _, _, _| ())),
+        configured("api", with(|_, _, slices| *slices = 11)),
+        configured("web", with(|_, _, _| ())),
         named("per-users", &["user", "ip"]),
         named("per-user", &["ip", "user"]),
         named("per-user", &["user", "pi"]),
@@ -89,25 +83,19 @@ fn an_invalid_spec_names_its_field() {
         ("key", spec("n", &["user", "user"])),
         ("key", spec("n", &[""])),
         ("key", spec("n", &too_many)),
-        ("limit", with(|limit, _, _, _| *limit = MAX_UNITS + 1)),
+        ("limit", with(|limit, _, _| *limit = MAX_UNITS + 1)),
         (
             "window",
-            with(|_, window, _, _| *window = Nanos::new(999_999)),
+            with(|_, window, _| *window = Nanos::new(999_999)),
         ),
-        ("window", with(|_, window, _, _| *window = Nanos::MAX)),
-        ("slices", with(|_, _, slices, _| *slices = 0)),
-        ("slices", with(|_, _, slices, _| *slices = 61)),
-        ("slices", with(|_, _, slices, _| *slices = 257)),
-        (
-            "hard",
-            with(|_, _, slices, hard| (*slices, *hard) = (1, true)),
-        ),
+        ("window", with(|_, window, _| *window = Nanos::MAX)),
+        ("slices", with(|_, _, slices| *slices = 0)),
+        ("slices", with(|_, _, slices| *slices = 61)),
+        ("slices", with(|_, _, slices| *slices = 257)),
     ] {
         let error = Limit::new("api", spec.clone(), &HASH_KEY).expect_err("an invalid spec");
         assert_eq!(error.field, field, "{spec:?}");
     }
-    let hard = with(|_, _, slices, hard| (*slices, *hard) = (2, true));
-    assert!(Limit::new("api", hard, &HASH_KEY).is_ok());
 }
 
 /// A shared counter is clamped to the largest capacity among the limited tiers.

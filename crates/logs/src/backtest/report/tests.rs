@@ -15,7 +15,6 @@ fn plans(change: impl FnOnce(&mut LimitSpec)) -> Plans {
     let algorithm = AlgorithmSpec::SlidingWindow {
         window: Nanos::from_millis(3_600_000),
         slices: 10,
-        hard: false,
     };
     let mut spec = LimitSpec::new("per-ip", Amount::Fixed(10), algorithm);
     spec.key = vec!["ip".to_owned()];

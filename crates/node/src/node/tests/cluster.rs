@@ -35,7 +35,6 @@ pub(crate) fn limit(name: &str, limit: u64, fallback: Fallback) -> LimitSpec {
             AlgorithmSpec::SlidingWindow {
                 window: Nanos::from_millis(3_600_000),
                 slices: 10,
-                hard: true,
             },
         )
     }

@@ -248,7 +248,6 @@ fn limits(fallback: Fallback) -> Vec<LimitSpec> {
     let sliding = AlgorithmSpec::SlidingWindow {
         window: Nanos::from_millis(600_000),
         slices: 60,
-        hard: false,
     };
     let limits = [
         limit("fixed", 10_000, fixed.clone()),

@@ -46,13 +46,7 @@ fn algorithms() -> impl Strategy<Value = AlgorithmSpec> {
     ]);
     let slices = prop_oneof![5 => 0_u64..62, 1 => any::<u64>()];
     prop_oneof![
-        (spans(), slices, any::<bool>()).prop_map(|(window, slices, hard)| {
-            AlgorithmSpec::SlidingWindow {
-                window,
-                slices,
-                hard,
-            }
-        }),
+        (spans(), slices).prop_map(|(window, slices)| AlgorithmSpec::SlidingWindow { window, slices }),
         spans().prop_map(|window| AlgorithmSpec::SlidingLog { window }),
         spans().prop_map(|window| AlgorithmSpec::FixedWindow { window }),
         (0_usize..5, zone).prop_map(|(unit, time_zone)| AlgorithmSpec::CalendarWindow {

@@ -16,7 +16,6 @@ fn spec(name: &str) -> LimitSpec {
     let algorithm = AlgorithmSpec::SlidingWindow {
         window: WINDOW,
         slices: 10,
-        hard: false,
     };
     LimitSpec::new(name, Amount::Fixed(100), algorithm)
 }

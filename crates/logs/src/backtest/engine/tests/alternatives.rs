@@ -124,7 +124,6 @@ fn drafts() -> impl Strategy<Value = Draft> {
         AlgorithmSpec::SlidingWindow {
             window,
             slices: 5,
-            hard: false,
         },
         AlgorithmSpec::SlidingLog { window },
         AlgorithmSpec::FixedWindow { window },
