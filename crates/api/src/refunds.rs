@@ -62,31 +62,20 @@ impl FreeRedirect {
     }
 }
 
-/// What a caller can do for limits with `refund_statuses`.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct RefundSupport {
-    /// Whether it has said that it reads their entries in `Tollgate-Report`. Packages before 0.9.0 would misread them.
-    pub(crate) reads_entries: bool,
-}
-
-impl RefundSupport {
-    /// Adds the entries of the decision's limits to `reports`, and returns the value of `Tollgate-Report`.
+impl WantedReports {
+    /// The value of `Tollgate-Report`. Only a caller that has said that it `can_refund` gets the entries of refunds.
     #[inline]
-    pub(crate) fn add_entries(
-        self,
-        decision: &Decision,
-        reports: WantedReports,
-    ) -> Option<HeaderValue> {
-        let mut wanted = reports.statuses;
+    pub(crate) fn into_header(self, decision: &Decision, can_refund: bool) -> Option<HeaderValue> {
+        let mut wanted = self.statuses;
         for limit in decision.limits.iter().map(|check| &check.limit) {
             if limit.refunds_responses() {
-                match self.reads_entries {
+                match can_refund {
                     true => limit.duty(Duty::Report).record_met(),
                     false => limit.duty(Duty::Refund).record_miss(),
                 }
             }
             let (name, listed) = (limit.name(), limit.refund_entry());
-            let redirect = reports.redirect.as_deref();
+            let redirect = self.redirect.as_deref();
             let entry = match (
                 listed,
                 redirect.filter(|it| it.limits.iter().any(|it| it == name)),
@@ -96,7 +85,7 @@ impl RefundSupport {
                 (Some(listed), Some(free)) => format!("{listed} {}", free.responses).into(),
                 (None, Some(free)) => format!("refund {name} {}", free.responses).into(),
             };
-            if self.reads_entries && decision.is_allowed() {
+            if can_refund && decision.is_allowed() {
                 let earlier = wanted.as_ref().and_then(|value| value.to_str().ok());
                 wanted = match earlier {
                     None | Some("none") => HeaderValue::from_str(&entry).ok(),

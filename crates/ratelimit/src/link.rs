@@ -21,7 +21,7 @@ use quinn::{Connection, RecvStream, SendStream, VarInt, crypto::rustls::Handshak
 use rand::{Rng as _, rngs::StdRng};
 use tokio::{sync::Notify, task::JoinSet, time};
 use tollgate_wire::{
-    client::{CLOSE_WITHDRAWN, WITHDRAWAL_VERSION},
+    client::CLOSE_WITHDRAWN,
     version::{CLIENT, Protocol},
 };
 
@@ -139,7 +139,7 @@ async fn serve(
                 if lost.code == CLOSE_SILENT {
                     tracing::warn!(target: LOG_TARGET, %node, "a node is unresponsive");
                 }
-                match lost.code == CLOSE_SILENT && version >= WITHDRAWAL_VERSION {
+                match lost.code == CLOSE_SILENT {
                     true => withdraw(&connection, responses),
                     // A second close would hide the node's reason.
                     false if connection.close_reason().is_some() => {}

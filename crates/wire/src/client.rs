@@ -10,7 +10,7 @@
 //! | --- | --- |
 //! | Port | `quic.listen`, UDP 7601 by default |
 //! | TLS | 1.3 only, without early data or resumption |
-//! | ALPN | `tollgate/1` to `tollgate/8`. Offer every [version](crate::version::CLIENT) that you support; the node selects the newest common one. |
+//! | ALPN | `tollgate/7` and `tollgate/8`. Offer every [version](crate::version::CLIENT) that you support; the node selects the newest common one. |
 //! | Server certificate | Issued by the cluster's CA, with the URI name `tollgate://CLUSTER/node/ID`. Verify the CA and URI, not the host name. |
 //! | Client certificate | Issued by the same CA, with `tollgate://CLUSTER/client/NAME`. A node certificate also works. Requests that can lift a limit need the second name `tollgate://CLUSTER/right/adjust`. |
 //! | `quic.clients` | `certificate` requires a certificate, `open` verifies one if presented, and `off` rejects all clients. |
@@ -18,13 +18,14 @@
 //! | Idle timeout | 30 s. Send keep-alives. |
 //! | Close codes | 1 leaving, 2 refused (do not reconnect), 3 malformed, 4 replaced, 5 busy (reconnect later), 6 cancelled |
 //!
-//! An invalid client certificate fails the handshake or closes the connection with code 2.
+//! An invalid client certificate fails the handshake or closes the connection with code 2. A client that
+//! offers only older versions also gets code 2.
 //!
 //! At `quic.max_connection_age`, the node opens and finishes an empty unidirectional stream. The client should then
 //! send new checks on a new connection, read the outstanding responses and close the old connection. The node closes it
 //! with code 4 after ten seconds.
 //!
-//! Since version 3, a client can cancel the checks on its first stream whose ids are 2^63 or more. It closes the
+//! A client can cancel the checks on its first stream whose ids are 2^63 or more. It closes the
 //! connection with code 6, and gives as the reason the number of responses that it has read there, in decimal. The node
 //! rolls back the later admissions, up to 1,024. After a stateless reset, it rolls back those that it has not written.
 //!
@@ -37,7 +38,7 @@
 //! | Bytes | Field |
 //! | --- | --- |
 //! | 4 | Length of the rest of the frame |
-//! | 1 | The version that introduced the message, at most the negotiated one: 1 for request 0 and responses 0 and 1, 3 for requests 9 and 10, 4 for request 11 and response 4, 5 for requests 12 and 13, 6 for request 14, 7 for request 15, 8 for requests 16 to 20 and responses 5 and 6, otherwise 2 |
+//! | 1 | Version, at most the negotiated one: 8 for requests 16 to 20 and for responses that wait or lease, otherwise 7. Accept any from 1 |
 //! | 8 | Request id, echoed in the response. Any value that is unique among requests in flight. |
 //! | Rest | Body |
 //!
@@ -89,11 +90,9 @@
 //! | Request 8: release | permit ID (string) |
 //! | Request 9: reserve with a TTL | As request 0, then the TTL |
 //! | Request 10: pause | As request 0, then an optional limit name and the duration |
-//! | Request 11: check an HTTP request | As request 0, without peek; then the strings peer, method, target, headers, trusted proxies and reading, and the number of unchecked requests. The reading may start with `undelivered=N,` to report undelivered refunds |
-//! | Request 12: check a reportable HTTP request | As request 11. The response's headers may include `Tollgate-Report` |
-//! | Request 13: report an HTTP response | As request 11, then the status |
-//! | Request 14: refund some limits | decision ID, names (a string in which a line feed ends each). To learn them, end the reading of request 12 with `report=refund` |
-//! | Request 15: check or report part of an HTTP request | As request 12, then the string `fields`, whether proxies are stated (bool), and an optional status. A fault of the field `fields` has the list to repeat it with as its message |
+//! | Requests 11 to 13 | Unused |
+//! | Request 14: refund some limits | decision ID, names (a string in which a line feed ends each). To learn them, end the reading of request 15 with `report=refund` |
+//! | Request 15: check an HTTP request, or report its response | As request 0, without peek; then the strings peer, method, target, headers, trusted proxies and reading, the number of unchecked requests, the string `fields`, whether proxies are stated (bool), and for a report, the optional status. The reading may start with `undelivered=N,` to report undelivered refunds. A fault of the field `fields` has the list to repeat it with as its message |
 //! | Request 16: the same, with declarations | As request 15, then the value of `Tollgate-Charged` (string), whether the client renews (bool), and `wait`: 0 never, 1 ask, or 2 and the longest time |
 //! | Request 17: probe | None. It gets the fault "unavailable" if the stream has a backlog, which means that earlier requests are still in progress, and otherwise an empty response 3 |
 //! | Request 18: acquire a lease | As request 0 |
@@ -114,11 +113,11 @@
 //! | Response 1: fault | kind (`u8`), optional field name, message (quoting at most 1 KiB of the request) |
 //! | Response 2, to requests 1 to 3 and 9 | decision ID, optional permit ID, a whole response 0 including its variant number, then for each limit the time to refill its capacity |
 //! | Response 3, to requests 4 to 8, 10, 14 and 19 | limit count (`u8`), then for each: name, algorithm, capacity, optional verdict, optional node |
-//! | Response 4, to request 11 | status, headers (string), the JSON of a refusal or an empty string, whether a limit counts failures (bool); then a whole response 2, unless an attribute was invalid |
+//! | Response 4, to requests 15 and 16 | status, headers (string; they may include `Tollgate-Report` and `Tollgate-Fields`), the JSON of a refusal or an empty string, whether a limit counts failures (bool); then a whole response 2, unless an attribute was invalid |
 //! | Response 5: response 2 with a lease | As response 2, with a permit ID that is not optional, and the renewal interval after it |
 //! | Response 6: wait | the longest time |
 //!
-//! Request 11 and response 4 have the meaning of `/v1/check-request`. In their headers and trusted proxies, a line feed
+//! Request 15 and response 4 have the meaning of `/v1/check-request`. In their headers and trusted proxies, a line feed
 //! ends each name, value and network. A policy that the node could not load gets the fault "unavailable" with the field
 //! `policy`. The peer `unknown` has no address: its last forwarded address counts, and without one, limits by address
 //! skip the request.
@@ -152,14 +151,13 @@ pub use self::{
     check::{Check, Subject},
     fault::{Fault, FaultKind, put_fault},
     http_request::{
-        Declarations, FIELDS_HEADER, HTTP_REQUEST_VERSION, HttpAnswer, HttpRequest, HttpResponse,
-        PartialRequest, Wait, header_pairs, put_http_response,
+        Declarations, FIELDS_HEADER, HttpAnswer, HttpRequest, HttpResponse, PartialRequest, Wait,
+        header_pairs, put_http_response,
     },
     inline::{InlineAlgorithm, InlineLimit},
     pairs::Pairs,
     request::{
-        ADJUSTMENTS_VERSION, LEASE_VERSION, MAX_RENEWED, Request, is_unknown_request, put_check,
-        put_request, read_check, read_request,
+        MAX_RENEWED, Request, is_unknown_request, put_check, put_request, read_check, read_request,
     },
     response::{
         AdjustedLimit, ReceiptedAnswer, Rejection, Response, put_adjusted, put_receipted,
@@ -171,11 +169,9 @@ use crate::{
     frame::{HEADER_LENGTH, MAX_CLIENT_FRAME},
 };
 
-/// The version that lets a client withdraw checks, pause keys and give a reservation a TTL.
-pub const WITHDRAWAL_VERSION: u8 = 3;
 /// A check can be withdrawn if its request id is at least this.
 pub const WITHDRAWABLE_ID: u64 = 1 << 63;
-/// A client sets this bit of a request id if it can wait for [`LONG_TIMEOUT_MS`]. Nodes before 0.11.0 only echo it.
+/// A client sets this bit of a request id if it can wait for [`LONG_TIMEOUT_MS`].
 pub const LONG_TIMEOUT_ID: u64 = 1 << 62;
 /// A timeout that allows for the longest deadline that a node chooses by itself, 400 ms.
 pub const LONG_TIMEOUT_MS: u64 = 450;

@@ -33,5 +33,5 @@ pub const PROTOCOL_VERSION: u8 = 1;
 
 /// ALPN of the gossip connections between peers.
 pub const ALPN_GOSSIP: &[u8] = b"tollgate-gossip/1";
-/// ALPN of version 1 of [`version::CLIENT`].
-pub const ALPN_CLIENT: &[u8] = b"tollgate/1";
+/// ALPN of the oldest version of [`version::CLIENT`].
+pub const ALPN_CLIENT: &[u8] = b"tollgate/7";

@@ -1,29 +1,26 @@
 //! Protocol versions, agreed for each connection by ALPN.
 //!
 //! The dialler offers every version that it supports and the server picks the newest common one. A
-//! frame's version byte is the version that introduced its layout, at most the agreed one.
-//! `CONTRIBUTING.md` explains how to add a version.
+//! frame's version byte is at least the version that introduced its layout, and at most the agreed one.
+//! Release 0.11.0 speaks version 7 of both protocols. `CONTRIBUTING.md` explains how to add a version.
 
-/// The protocol between clients and nodes. Version 2 adds receipts, permits and adjustments. Version 3 adds
-/// withdrawal, pauses and a reservation's TTL. Version 4 adds the check of an HTTP request, and version 5 the report
-/// of its response. Version 6 adds the refund of some limits of a receipt, and version 7 a request of which only some
-/// fields are sent. Version 8 adds the probe, leases, waiting, and the limits that have already charged a request.
+/// The protocol between clients and nodes. Version 8 adds the probe, leases, waiting, and the limits that have already
+/// charged a request.
 pub const CLIENT: Protocol = Protocol {
     name: "tollgate",
-    oldest: 1,
+    oldest: 7,
     newest: 8,
 };
 
 /// The protocol between nodes. An unknown request or algorithm gets an "unsupported" response and leaves the
-/// connection open. Release 0.10.0 speaks version 6. Version 7 adds the notice of a reset and the hints of sliding
-/// windows, and lets a sum of series supersede its parts. Version 8 adds leases and their renewal.
+/// connection open. Version 8 adds leases and their renewal.
 pub const PEER: Protocol = Protocol {
     name: "tollgate-peer",
-    oldest: 6,
+    oldest: 7,
     newest: 8,
 };
 
-/// The peer version that introduced leases.
+/// The version of both protocols that introduced leases.
 pub const LEASE_VERSION: u8 = 8;
 
 /// A protocol and the range of its versions that this build supports.
@@ -57,6 +54,13 @@ impl Protocol {
     #[must_use]
     pub fn alpn_ids(self) -> Vec<Vec<u8>> {
         let versions = (self.oldest..=self.newest).rev();
+        versions.map(|version| self.alpn_id(version)).collect()
+    }
+
+    /// The ALPN identifiers of the versions that are too old.
+    #[must_use]
+    pub fn retired_alpn_ids(self) -> Vec<Vec<u8>> {
+        let versions = 1..self.oldest;
         versions.map(|version| self.alpn_id(version)).collect()
     }
 

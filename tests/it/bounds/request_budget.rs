@@ -169,7 +169,7 @@ async fn flood(cluster: &Dev, protocol: Protocol) {
         }
         Protocol::Http3 | Protocol::Client => {
             let is_http3 = matches!(protocol, Protocol::Http3);
-            let alpn = if is_http3 { "h3" } else { "tollgate/1" };
+            let alpn = if is_http3 { "h3" } else { "tollgate/7" };
             let endpoint = quic::endpoint(cluster, alpn, PATIENCE);
             let mut connections = Vec::new();
             for _ in 0..REQUESTS / STREAMS_PER_QUIC_CONNECTION {

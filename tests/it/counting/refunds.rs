@@ -36,7 +36,7 @@ fn start(nodes: u16, policies: &str) -> Dev {
     })
 }
 
-/// Calls as middleware of 0.8.0 does.
+/// Calls without saying that it can refund.
 fn check(node: &mut Node, user: &str, cost: u64) -> Answered {
     let body = json!({"policy": "paid", "peer": "::1", "method": "GET", "target": "/", "attributes": {"user": user}, "cost": cost});
     node.post("/v1/check-request", body.to_string()).unwrap()

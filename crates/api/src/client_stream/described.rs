@@ -25,7 +25,6 @@ use crate::{
         withdrawal::OnClose,
     },
     limiter::Limiter,
-    refunds::{RefundSupport, WantedReports},
     refusal,
 };
 
@@ -33,10 +32,8 @@ use crate::{
 pub(super) struct DescribedCall<'a> {
     check: &'a Check<'a>,
     http: &'a HttpRequest<'a>,
-    /// Whether the middleware reads `Tollgate-Report` instead of passing it on.
-    sends_reports: bool,
     status: Option<u16>,
-    partial: Option<PartialRequest<'a>>,
+    partial: PartialRequest<'a>,
     declared: Declarations<'a>,
 }
 
@@ -49,24 +46,18 @@ impl<'a> DescribedCall<'a> {
     pub(super) fn of<'c: 'a>(request: &'a Request<'_, impl Borrow<Check<'c>>>) -> Option<Self> {
         let none = Declarations::default();
         let (check, http, status, partial, declared) = match request {
-            Request::CheckHttp(check, http) | Request::CheckReportableHttp(check, http) => {
-                (check, http, None, None, none)
-            }
-            Request::ReportHttp(check, http, status) => (check, http, Some(*status), None, none),
             Request::PartialHttp(check, http, partial, status) => {
-                (check, http, *status, Some(*partial), none)
+                (check, http, *status, *partial, none)
             }
             Request::DeclaredHttp(check, http, partial, status, declared) => {
-                (check, http, *status, Some(*partial), *declared)
+                (check, http, *status, *partial, *declared)
             }
             _ => return None,
         };
         let check: &'a Check<'c> = check.borrow();
-        let sends_reports = !matches!(request, Request::CheckHttp(..));
         Some(Self {
             check,
             http,
-            sends_reports,
             status,
             partial,
             declared,
@@ -80,8 +71,8 @@ impl<'a> DescribedCall<'a> {
         now: Nanos,
         id: u64,
     ) -> Result<Started, client::Fault> {
-        match (self.declared.wait, self.partial, self.status) {
-            (Wait::Ask, _, None) => {
+        match (self.declared.wait, self.status) {
+            (Wait::Ask, None) => {
                 let wait = limiter.waiters().begin(now, Patience::Invitable);
                 Ok(match self.attempt(&**limiter, now, Some(&wait))? {
                     NowOrLater::Now(response) => {
@@ -95,9 +86,10 @@ impl<'a> DescribedCall<'a> {
                     }
                 })
             }
-            (Wait::For(nanos), Some(partial), None) => {
+            (Wait::For(nanos), None) => {
                 let http = Box::new(*self.http);
-                let request = Request::DeclaredHttp(self.check, http, partial, None, self.declared);
+                let request =
+                    Request::DeclaredHttp(self.check, http, self.partial, None, self.declared);
                 let mut body = Vec::new();
                 client::put_request(&mut body, &request)
                     .map_err(|error| fault(FaultKind::TooLarge, None, error.to_string()))?;
@@ -111,7 +103,7 @@ impl<'a> DescribedCall<'a> {
                     Box::pin(async move { (id, hold(&*limiter, &body, longest, cancelled).await) });
                 Ok(Started::Waiter(NewWaiter { response, cancel }))
             }
-            (Wait::Never | Wait::Ask | Wait::For(_), ..) => {
+            (Wait::Never | Wait::Ask | Wait::For(_), _) => {
                 Ok(match self.attempt(&**limiter, now, None)? {
                     NowOrLater::Now(response) => Started::Now(response),
                     NowOrLater::Later(pending) => {
@@ -162,16 +154,12 @@ impl<'a> DescribedCall<'a> {
             started => started?,
         };
         let fields = started.fields;
-        let wanted_reports = match self.sends_reports {
-            true => started.wanted_reports,
-            false => WantedReports::default(),
-        };
+        let wanted_reports = started.wanted_reports;
         // The last entry of `reading` announces refunds.
-        let reads_entries = self.sends_reports && http.reading.ends_with("report=refund");
-        let support = RefundSupport { reads_entries };
+        let can_refund = http.reading.ends_with("report=refund");
         let respond = move |outcome: Result<Decision, refusal::Complaint>| {
             let wanted_reports = match &outcome {
-                Ok(decision) => support.add_entries(decision, wanted_reports),
+                Ok(decision) => wanted_reports.into_header(decision, can_refund),
                 Err(_) => wanted_reports.statuses,
             };
             Response::Http(Box::new(HttpOutcome {

@@ -5,8 +5,8 @@ use std::{borrow::Borrow, net::IpAddr, sync::Arc};
 use futures_util::FutureExt as _;
 use tollgate_limit::{
     Action, Amount, Attributes, Call, CallerProblem, CallerTimeout, CheckError, CheckRequest, Cost,
-    Decision, Duty, Ending, LimitSpec, MAX_LIMITS_PER_POLICY, MAX_PAUSE, MAX_RECEIPT_TTL, Mode,
-    Nanos, NowOrLater, Subject,
+    Decision, Ending, LimitSpec, MAX_LIMITS_PER_POLICY, MAX_PAUSE, MAX_RECEIPT_TTL, Mode, Nanos,
+    NowOrLater, Subject,
 };
 use tollgate_wire::{
     client::{
@@ -65,7 +65,7 @@ pub(super) fn start_local<L: Limiter>(
     const SOURCE: &str = "embedded";
     let started = dispatch(
         limiter,
-        (SOURCE, id, Sender::of(id)),
+        (SOURCE, id),
         CallerTimeout::Patient,
         limiter.now(),
         request,
@@ -123,18 +123,17 @@ fn start_frame<L: Limiter>(
     if access != ClientAccess::Adjust && needs_adjust_right(&**limiter, request) {
         return Ok(Started::Now(Response::Rejected(Rejection::Forbidden)));
     }
-    let origin = ("quic", frame.id, Sender::of(frame.id));
     let timeout = caller_timeout(frame.id);
-    dispatch(limiter, origin, timeout, now, request)
+    dispatch(limiter, ("quic", frame.id), timeout, now, request)
 }
 
 fn needs_adjust_right<L: Limiter, C>(limiter: &L, request: &Request<'_, C>) -> bool {
     match request {
         Request::Check(_)
         | Request::CheckWithReceipt(_)
-        | Request::CheckHttp(..)
-        | Request::CheckReportableHttp(..)
-        | Request::ReportHttp(..)
+        | Request::Unused11
+        | Request::Unused12
+        | Request::Unused13
         | Request::PartialHttp(..)
         | Request::DeclaredHttp(..)
         | Request::Renew(_)
@@ -172,7 +171,7 @@ const fn caller_timeout(id: u64) -> CallerTimeout {
 #[inline]
 fn dispatch<'a, L: Limiter>(
     limiter: &Arc<L>,
-    (source, id, sender): (&'static str, u64, Sender),
+    (source, id): (&'static str, u64),
     timeout: CallerTimeout,
     now: Nanos,
     request: &Request<'_, impl Borrow<Check<'a>>>,
@@ -192,16 +191,6 @@ fn dispatch<'a, L: Limiter>(
     };
     match request {
         Request::Check(check) => handler.decide(check.borrow(), Call::Check, Response::Answer),
-        // This is the `TollgateLayer` of 0.10.0, which ignores delays and the policy's settings, and reports no outcome.
-        Request::CheckWithReceipt(check) if sender == Sender::TowerLayer => {
-            handler.decide(check.borrow(), Call::Check, |decision| {
-                decision.record_no_follow_up();
-                if let Some(check) = decision.limits.first() {
-                    check.limit.duty(Duty::FollowSettings).record_miss();
-                }
-                Response::Receipted(decision)
-            })
-        }
         Request::CheckWithReceipt(check) => {
             handler.decide(check.borrow(), Call::Check, Response::Receipted)
         }
@@ -211,11 +200,8 @@ fn dispatch<'a, L: Limiter>(
         Request::Acquire(check) | Request::AcquireLease(check) => {
             handler.decide(check.borrow(), Call::Acquire, Response::Receipted)
         }
-        Request::CheckHttp(..)
-        | Request::CheckReportableHttp(..)
-        | Request::ReportHttp(..)
-        | Request::PartialHttp(..)
-        | Request::DeclaredHttp(..) => {
+        Request::Unused11 | Request::Unused12 | Request::Unused13 => Err(unsupported_request()),
+        Request::PartialHttp(..) | Request::DeclaredHttp(..) => {
             let call = DescribedCall::of(request).ok_or_else(unsupported_request)?;
             call.start(limiter, now, id)
         }
@@ -245,40 +231,20 @@ fn dispatch<'a, L: Limiter>(
 
 fn require_support(frame: &Frame<'_>) -> Result<(), client::Fault> {
     if !CLIENT.supports(frame.version) {
-        let (oldest, newest) = (CLIENT.oldest(), CLIENT.newest());
-        let message = format!(
-            "version {} is not one of {oldest} to {newest}",
-            frame.version
-        );
+        let newest = CLIENT.newest();
+        let message = format!("version {} is not one of 1 to {newest}", frame.version);
         return Err(fault(FaultKind::UnsupportedVersion, None, message));
     }
-    if client::is_unknown_request(frame.version, frame.body) {
+    if client::is_unknown_request(frame.body) {
         return Err(unsupported_request());
     }
     Ok(())
 }
 
 fn unsupported_request() -> client::Fault {
-    let message = "unsupported request type; upgrade the node".to_owned();
+    let message =
+        "unsupported request type; upgrade the node or the client, whichever is older".to_owned();
     fault(FaultKind::UnsupportedVersion, None, message)
-}
-
-/// What sent a request, according to the top bit of its ID.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Sender {
-    /// A direct call of the Rust client.
-    Application,
-    /// The middleware, or the `TollgateLayer` of 0.10.0.
-    TowerLayer,
-}
-
-impl Sender {
-    const fn of(id: u64) -> Self {
-        match id & client::WITHDRAWABLE_ID {
-            0 => Self::Application,
-            _ => Self::TowerLayer,
-        }
-    }
 }
 
 struct Handler<'a, L> {

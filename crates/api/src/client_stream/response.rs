@@ -3,10 +3,9 @@
 use tollgate_limit::{ActionError, AdjustedCounter, CheckError, Decision, Nanos, RENEWAL_INTERVAL};
 use tollgate_wire::{
     CodecError,
-    client::{
-        self, ADJUSTMENTS_VERSION, FaultKind, HTTP_REQUEST_VERSION, LEASE_VERSION, Rejection,
-    },
+    client::{self, FaultKind, Rejection},
     frame::{self, FrameError},
+    version::{CLIENT, LEASE_VERSION},
 };
 
 use crate::{
@@ -89,56 +88,46 @@ impl Response {
         id: u64,
         output: &mut Vec<u8>,
     ) -> Result<(), CodecError> {
-        match self {
-            Self::Answer(decision) => {
-                frame::put(output, id, |body| client::put_decision(body, decision))
-            }
-            Self::Fault(fault) => frame::put(output, id, |body| client::put_fault(body, fault)),
-            Self::Rejected(rejection) => {
-                frame::put(output, id, |body| client::put_rejection(body, *rejection))
-            }
-            Self::Adjusted(limits) => {
-                frame::put_versioned(output, ADJUSTMENTS_VERSION, id, |body| {
-                    client::put_adjusted(body, limits)
-                })
-            }
-            Self::Wait(longest) => frame::put_versioned(output, LEASE_VERSION, id, |body| {
-                client::put_wait(body, *longest)
-            }),
-            Self::Receipted(decision) => frame::put_versioned(
-                output,
-                version_of(Some(decision), ADJUSTMENTS_VERSION),
-                id,
-                |body| put_receipted(limiter, decision, body),
-            ),
-            Self::Http(http) => frame::put_versioned(
-                output,
-                version_of(http.outcome.as_ref().ok(), HTTP_REQUEST_VERSION),
-                id,
-                |body| {
-                    let outcome = http.outcome.as_ref();
-                    let mut response =
-                        render_response(limiter, outcome, &http.policy, http.accepts_html);
-                    for (name, value) in [(&REPORT, &http.wanted_reports), (&FIELDS, &http.fields)]
-                    {
-                        if let Some(value) = value.as_ref().and_then(|it| it.to_str().ok()) {
-                            response.headers.extend([name.as_str(), "\n", value, "\n"]);
-                        }
-                    }
-                    client::put_http_response(body, &response)?;
-                    outcome.map_or(Ok(()), |decision| put_receipted(limiter, decision, body))
-                },
-            ),
+        frame::put_versioned(output, self.version(), id, |body| match self {
+            Self::Answer(decision) => client::put_decision(body, decision),
+            Self::Fault(fault) => client::put_fault(body, fault),
+            Self::Rejected(rejection) => client::put_rejection(body, *rejection),
+            Self::Adjusted(limits) => client::put_adjusted(body, limits),
+            Self::Wait(longest) => client::put_wait(body, *longest),
+            Self::Receipted(decision) => put_receipted(limiter, decision, body),
+            Self::Http(http) => put_http(limiter, http, body),
+        })
+    }
+
+    /// The version byte of its frame.
+    fn version(&self) -> u8 {
+        let waits_or_leases = match self {
+            Self::Wait(_) => true,
+            Self::Receipted(decision) => decision.is_leased(),
+            Self::Http(http) => http.outcome.as_ref().is_ok_and(Decision::is_leased),
+            Self::Answer(_) | Self::Fault(_) | Self::Rejected(_) | Self::Adjusted(_) => false,
+        };
+        match waits_or_leases {
+            true => LEASE_VERSION,
+            false => CLIENT.oldest(),
         }
     }
 }
 
-/// The version of a frame with this decision, whose response type is from `version`.
-fn version_of(decision: Option<&Decision>, version: u8) -> u8 {
-    match decision.is_some_and(Decision::is_leased) {
-        true => LEASE_VERSION,
-        false => version,
+fn put_http<L: Limiter>(
+    limiter: &L,
+    http: &HttpOutcome,
+    body: &mut Vec<u8>,
+) -> Result<(), CodecError> {
+    let outcome = http.outcome.as_ref();
+    let mut response = render_response(limiter, outcome, &http.policy, http.accepts_html);
+    for (name, value) in [(&REPORT, &http.wanted_reports), (&FIELDS, &http.fields)] {
+        if let Some(value) = value.as_ref().and_then(|it| it.to_str().ok()) {
+            response.headers.extend([name.as_str(), "\n", value, "\n"]);
+        }
     }
+    client::put_http_response(body, &response)?;
+    outcome.map_or(Ok(()), |decision| put_receipted(limiter, decision, body))
 }
 
 fn put_receipted<L: Limiter>(

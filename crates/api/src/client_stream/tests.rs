@@ -267,7 +267,7 @@ async fn an_unknown_version_or_message_gets_a_fault_and_keeps_the_stream() {
     for (body, kind) in [
         (&b""[..], FaultKind::Malformed),
         (&[0; 1000], FaultKind::Malformed),
-        (&[1], FaultKind::UnsupportedVersion),
+        (&[11], FaultKind::UnsupportedVersion),
         (&[250, 1, 2, 3], FaultKind::UnsupportedVersion),
     ] {
         let length = u32::try_from(9 + body.len()).unwrap();

@@ -28,8 +28,6 @@ pub enum Duty {
     Wait = 4,
     /// Send the attribute that selects a tier.
     SendTier = 5,
-    /// Read the request and write the response as the policy's settings say.
-    FollowSettings = 6,
     /// Refuse with the policy's statuses.
     UseStatuses = 7,
     /// Report the responses that a limit counts.
@@ -41,19 +39,20 @@ pub enum Duty {
 }
 
 impl Duty {
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 10] = [
         Self::Acquire,
         Self::Report,
         Self::Refund,
         Self::SendCost,
         Self::Wait,
         Self::SendTier,
-        Self::FollowSettings,
         Self::UseStatuses,
         Self::ReportResponse,
         Self::ReportFailure,
         Self::CheckPolicy,
     ];
+    /// One more than the highest number.
+    pub(super) const END: usize = 11;
     /// The most misses that a warning needs. A node counts no further.
     pub const MAX_MISSES: u16 = 100;
     /// The cost attribute that a proxy's check may lack, because the check has no body.

@@ -26,7 +26,7 @@ pub struct Tally {
     remote: AtomicU64,
     pub(super) skips: SkipRecorder,
     pub(super) matches: MatchRecorder,
-    pub(super) duties: [DutyRecord; Duty::ALL.len()],
+    pub(super) duties: [DutyRecord; Duty::END],
 }
 
 impl Tally {

@@ -44,10 +44,9 @@ pub(super) fn compile_algorithm(
 ) -> Result<Algorithm, SpecError> {
     validate_units(field, limit)?;
     Ok(match spec {
-        AlgorithmSpec::SlidingWindow {
-            window,
-            slices,
-        } => compile_sliding_window(limit, *window, *slices)?,
+        AlgorithmSpec::SlidingWindow { window, slices } => {
+            compile_sliding_window(limit, *window, *slices)?
+        }
         AlgorithmSpec::SlidingLog { window } => {
             validate_log_limit(field, limit)?;
             let window = compile_window("window", *window)?;
@@ -79,11 +78,7 @@ pub(super) fn compile_algorithm(
     })
 }
 
-fn compile_sliding_window(
-    limit: u64,
-    window: Nanos,
-    slices: u64,
-) -> Result<Algorithm, SpecError> {
+fn compile_sliding_window(limit: u64, window: Nanos, slices: u64) -> Result<Algorithm, SpecError> {
     let window = compile_window("window", window)?;
     let slices = u8::try_from(slices)
         .ok()

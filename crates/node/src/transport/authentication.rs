@@ -203,6 +203,7 @@ impl Acceptor {
         self.log.record(remote, refusal);
         let problem = match protocol {
             Some(id) if CLIENT.negotiated(id).is_some() => CallerProblem::Rejected,
+            Some(_) if *refusal == Refusal::OldClient => CallerProblem::Rejected,
             Some(ALPN_HTTP3) => CallerProblem::NotConnected,
             Some(_) | None => return,
         };
@@ -242,6 +243,14 @@ impl Acceptor {
                 self.client_of(role).map(Admitted::Client)
             }
             Some(ALPN_HTTP3) => self.client_of(role).map(|_name| Admitted::Http3),
+            Some(id)
+                if CLIENT
+                    .retired_alpn_ids()
+                    .iter()
+                    .any(|retired| retired == id) =>
+            {
+                Err(Refusal::OldClient)
+            }
             Some(_) | None => Err(Refusal::UnknownProtocol),
         }
     }

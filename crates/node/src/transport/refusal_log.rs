@@ -29,6 +29,8 @@ pub(super) enum Refusal {
     OwnCertificate(String),
     /// No ALPN protocol is common to both sides.
     UnknownProtocol,
+    /// A client offers only retired versions of its protocol.
+    OldClient,
     /// The remote side violated TLS or QUIC.
     Handshake(String),
     /// The remote side has no certificate, or one that names no role (node or client).
@@ -88,6 +90,7 @@ impl Refusal {
             Self::Certificate(_) => "its certificate is not of our authority",
             Self::OwnCertificate(_) => "it does not accept our certificate",
             Self::UnknownProtocol => "it speaks none of our protocols",
+            Self::OldClient => "its library is older than 0.11.0",
             Self::Handshake(_) => "its handshake is broken",
             Self::NoRole(_) => "its certificate gives no role",
             Self::OtherCluster(_) => "it is of another cluster",
@@ -103,6 +106,9 @@ impl Refusal {
             Self::Certificate(_) => "the certificate is not of our authority",
             Self::OwnCertificate(_) | Self::Handshake(_) => "refused",
             Self::UnknownProtocol => "unknown protocol",
+            Self::OldClient => {
+                "the client is too old; upgrade tollgate-ratelimit to 0.11.0 or later"
+            }
             Self::NoRole(_) => "the certificate gives no role",
             Self::OtherCluster(_) => "the certificate is of another cluster",
             Self::ClientAsPeer(_) => "the certificate is a client's, not a node's",
@@ -120,7 +126,7 @@ impl Refusal {
             Self::OtherCluster(cluster) => cluster.to_string(),
             Self::ClientAsPeer(name) => name.clone(),
             Self::OwnName(node) => node.to_string(),
-            Self::UnknownProtocol | Self::ClientsOff => String::new(),
+            Self::UnknownProtocol | Self::OldClient | Self::ClientsOff => String::new(),
         }
     }
 }

@@ -313,18 +313,23 @@ async fn the_newest_common_version_is_negotiated() {
             .connect_with(config, n1.local_address().unwrap(), "prod")
             .unwrap()
     };
-    for (offered, agreed) in [(&[6][..], 6), (&[6, 7], 7), (&[99, 6, 5], 6)] {
+    for (offered, agreed) in [(&[7][..], 7), (&[7, 8], 8), (&[99, 7, 6], 7)] {
         let dialled = dial("tollgate-peer", offered).await.unwrap();
         let served = accepted.peers.recv().await.unwrap().connection;
         for end in [dialled, served] {
             assert_eq!(super::peer_protocol(&end).unwrap().newest(), agreed);
         }
     }
-    assert!(dial("tollgate-peer", &[5, 4]).await.is_err());
-    for (offered, agreed) in [(&[1][..], b"tollgate/1"), (&[99, 2, 1], b"tollgate/2")] {
+    assert!(dial("tollgate-peer", &[6, 5]).await.is_err());
+    for (offered, agreed) in [(&[7, 1][..], b"tollgate/7"), (&[99, 8, 7], b"tollgate/8")] {
         let client = dial("tollgate", offered).await.unwrap();
         assert_eq!(super::refusal_log::protocol_of(&client).unwrap(), agreed);
     }
+    let refusal = match dial("tollgate", &[6, 1]).await {
+        Ok(client) => client.closed().await,
+        Err(error) => error,
+    };
+    assert!(refusal.to_string().contains("too old"), "{refusal}");
     for name in ["tollgate", "tollgate-peer"] {
         assert!(dial(name, &[99]).await.is_err());
     }

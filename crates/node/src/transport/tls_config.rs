@@ -63,6 +63,8 @@ pub(super) fn server(
         PEER.alpn_ids(),
         vec![ALPN_GOSSIP.to_vec()],
         CLIENT.alpn_ids(),
+        // Only to refuse these clients with a reason, which a failed handshake cannot give.
+        CLIENT.retired_alpn_ids(),
     ]
     .concat();
     if offers_http3 {

@@ -22,7 +22,7 @@ const DEADLINE: Duration = Duration::from_millis(100);
 
 fn up(max_in_flight: usize) -> Arc<Shared> {
     let shared = Shared::new(DEADLINE, max_in_flight, Arc::default());
-    shared.connect(2);
+    shared.connect(7);
     Arc::new(shared)
 }
 
@@ -82,7 +82,7 @@ async fn a_call_with_the_default_deadline_tells_the_node_so_and_outlasts_400_ms(
         },
     );
     let shared = Shared::new(config.deadline, 8, Arc::default());
-    shared.connect(2);
+    shared.connect(7);
     let mut call = ask(&shared, "p").unwrap();
     assert_eq!(ids(&shared.state.lock().unsent), [LONG_TIMEOUT_ID + 1]);
     time::advance(Duration::from_millis(400)).await;
@@ -150,7 +150,7 @@ async fn a_lost_connection_fails_calls_and_clears_the_buffer() {
     };
     assert_eq!(end.try_recv(), Ok(Err(lost)));
     let disconnected = CheckError::Disconnected { cause };
-    shared.connect(2);
+    shared.connect(7);
     assert_eq!(ask(&shared, "p").unwrap_err(), disconnected);
     answer_probes(&shared, Err(fault()));
     let _end = ask(&shared, "p").unwrap();
@@ -221,7 +221,7 @@ async fn permits_that_no_caller_receives_are_released() {
     let mut expected = Vec::new();
     for (id, permit_id) in (5..).zip(["late", "cancelled", "unread"]) {
         let release = Request::Release(permit_id);
-        frame::put_versioned(&mut expected, 2, id, |body| {
+        frame::put_versioned(&mut expected, 7, id, |body| {
             client::put_request(body, &release)
         })
         .unwrap();

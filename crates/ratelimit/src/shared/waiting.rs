@@ -4,8 +4,9 @@
 use std::{collections::BTreeMap, mem};
 
 use tollgate_wire::{
-    client::{LEASE_VERSION, Request, WITHDRAWABLE_ID, put_request},
+    client::{Request, WITHDRAWABLE_ID, put_request},
     frame,
+    version::LEASE_VERSION,
 };
 
 use super::{Reply, finish_call};

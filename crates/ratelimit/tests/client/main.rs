@@ -16,7 +16,6 @@ mod retry;
 mod shed;
 mod tower;
 mod trust;
-mod versions;
 
 use std::time::Duration;
 

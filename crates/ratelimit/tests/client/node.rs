@@ -84,7 +84,7 @@ impl Node {
         Self::listen(Arc::new(NoClientAuth), own, behaviour, 0)
     }
 
-    /// As `start`, but with every version of the protocol. The other nodes have only version 1.
+    /// As `start`, but with every version of the protocol. The other nodes have only version 7.
     pub(crate) fn start_current(own: Credentials, behaviour: Behaviour) -> Self {
         Self::offer(CLIENT.alpn_ids(), Arc::new(NoClientAuth), own, behaviour, 0)
     }
@@ -329,10 +329,7 @@ fn put_limits(out: &mut Vec<u8>, received: Received, limits: Vec<LimitCheck>) {
 
 /// A decision of a limit of 100.
 fn decided(name: &str, window: Nanos, verdict: Verdict) -> LimitCheck {
-    let algorithm = AlgorithmSpec::SlidingWindow {
-        window,
-        slices: 10,
-    };
+    let algorithm = AlgorithmSpec::SlidingWindow { window, slices: 10 };
     let spec = LimitSpec {
         key: vec!["ip".to_owned()],
         fallback: Fallback::Deny,

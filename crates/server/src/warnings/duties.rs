@@ -15,10 +15,9 @@ use std::{
 };
 
 use tollgate_api::{ClusterWarning, WarningKind};
-use tollgate_config::{PolicySettings, Settings};
+use tollgate_config::Settings;
 use tollgate_limit::{
-    Action, CheckRequest, Counted, DecidedBy, Duty, Ending, Limit, Policies, Receipt, Repeated,
-    Rule, Subject,
+    Action, CheckRequest, Counted, DecidedBy, Duty, Ending, Limit, Policies, Receipt, Rule, Subject,
 };
 use tollgate_node::Node;
 use tollgate_wire::peer::health::{HealthReport, MissedDuty};
@@ -98,7 +97,7 @@ pub(crate) fn add_to_report(policies: &Policies, settings: &Settings, report: &m
                 met.push(id(limit, duty));
             } else if checks > 0
                 && report.missed_duties.len() < MAX_ENTRIES
-                && let Some((kind, message)) = describe(limit, duty, policies, settings)
+                && let Some((kind, message)) = describe(limit, duty, settings)
             {
                 report.missed_duties.push(MissedDuty {
                     id: id(limit, duty),
@@ -127,7 +126,6 @@ fn weighted_misses(limit: &Limit, duty: Duty, admitted_by_all_limits: u64) -> u6
         | Duty::SendCost
         | Duty::Wait
         | Duty::SendTier
-        | Duty::FollowSettings
         | Duty::UseStatuses => misses,
     }
 }
@@ -199,17 +197,8 @@ pub(super) fn unmet(survey: &Survey) -> Vec<ClusterWarning> {
 }
 
 /// `None` if missing the duty does no harm.
-fn describe(
-    limit: &Limit,
-    duty: Duty,
-    policies: &Policies,
-    settings: &Settings,
-) -> Option<(WarningKind, String)> {
+fn describe(limit: &Limit, duty: Duty, settings: &Settings) -> Option<(WarningKind, String)> {
     let (kind, problem) = match duty {
-        Duty::FollowSettings => {
-            let message = ignored_settings(limit.policy(), policies, settings)?;
-            return Some((WarningKind::SettingsIgnored, message));
-        }
         Duty::UseStatuses => {
             let message = overridden_status(limit.policy(), settings)?;
             return Some((WarningKind::SettingsIgnored, message));
@@ -245,8 +234,8 @@ fn describe(
         }
         Duty::Wait => (
             WarningKind::DelaysIgnored,
-            "paces requests, but a proxy or TollgateLayer ignores its delays, so a whole queue passes at once; \
-             use middleware (in Rust, RateLimitLayer), or a `token-bucket` with the burst that the service can take"
+            "paces requests, but a proxy ignores its delays, so a whole queue passes at once; \
+             use middleware, or a `token-bucket` with the burst that the service can take"
                 .to_owned(),
         ),
         Duty::SendTier => {
@@ -262,36 +251,6 @@ fn describe(
         kind,
         format!("limit {}/{} {problem}", limit.policy(), limit.name()),
     ))
-}
-
-fn ignored_settings(policy: &str, policies: &Policies, settings: &Settings) -> Option<String> {
-    let rules = policies.policy(policy)?.attribute_rules();
-    let own = settings.of(policy);
-    let default = PolicySettings::default();
-    let style = settings.refusal_style(policy);
-    let mut limits = policies.policy(policy)?.limits().iter();
-    let has_message = style.is_some_and(|style| style.message.is_some())
-        || limits.any(|limit| limit.refusal_message().is_some());
-    let names = [
-        (own.headers != default.headers).then_some("headers"),
-        (own.deny_status != default.deny_status).then_some("deny_status"),
-        (own.undecided_status != default.undecided_status).then_some("undecided_status"),
-        has_message.then_some("refusal_message"),
-        style.and_then(|style| style.has_page.then_some("refusal_page")),
-        rules.raw_path.then_some("raw_path"),
-        (rules.repeated.unwrap_or_default() != Repeated::First).then_some("repeated"),
-        rules
-            .client_ip_header
-            .as_ref()
-            .and(Some("client_ip_header")),
-    ];
-    let names = Vec::from_iter(names.into_iter().flatten()).join(", ");
-    (!names.is_empty()).then(|| {
-        format!(
-            "policy {policy} sets {names}, but a TollgateLayer that checks it follows only its own LayerConfig; \
-             use the middleware RateLimitLayer, which follows the policy"
-        )
-    })
 }
 
 fn overridden_status(policy: &str, settings: &Settings) -> Option<String> {

@@ -26,10 +26,7 @@ pub fn limit(name: &str, units: u64, algorithm: AlgorithmSpec) -> LimitSpec {
 /// The default sliding window.
 #[must_use]
 pub const fn window(window: Nanos) -> AlgorithmSpec {
-    AlgorithmSpec::SlidingWindow {
-        window,
-        slices: 10,
-    }
+    AlgorithmSpec::SlidingWindow { window, slices: 10 }
 }
 
 /// One limit of each algorithm, with room for about `units`.

@@ -7,12 +7,6 @@ use serde::{Deserialize, Serialize};
 use super::{Fault, FaultKind, ReceiptedAnswer, answer::RawReply};
 use crate::codec::{self, CodecError};
 
-/// The version that lets a client describe an HTTP request.
-pub const HTTP_REQUEST_VERSION: u8 = 4;
-
-/// The version that lets a client report an HTTP response.
-pub(super) const HTTP_REPORT_VERSION: u8 = 5;
-
 /// The fields of `POST /v1/check-request` that a [`Check`](super::Check) lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HttpRequest<'a> {
@@ -34,8 +28,7 @@ impl HttpRequest<'_> {
     pub const NO_PEER: &'static str = "unknown";
     const UNDELIVERED: &'static str = "undelivered=";
 
-    /// Adds a count to `reading` as its first entry. Nodes before 0.10.0 ignore an unknown entry,
-    /// and look for `report=refund` at the end.
+    /// Adds a count to `reading` as its first entry, because nodes look for `report=refund` at the end.
     #[must_use]
     pub fn reading_with_undelivered(reading: &str, count: u32) -> String {
         format!("{}{count}, {reading}", Self::UNDELIVERED)

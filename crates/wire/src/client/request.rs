@@ -5,18 +5,10 @@ use tollgate_limit::Nanos;
 
 use super::{Check, Declarations, HttpRequest, Pairs, PartialRequest, Wait};
 use crate::{
-    PROTOCOL_VERSION,
     codec::{self, CodecError},
+    version::{CLIENT, LEASE_VERSION},
 };
 
-/// The protocol version that introduced receipts, permits and adjustments.
-pub const ADJUSTMENTS_VERSION: u8 = 2;
-/// The version that introduced [`Request::RefundLimits`].
-const REFUND_LIMITS_VERSION: u8 = 6;
-/// The version that introduced [`Request::PartialHttp`].
-const PARTIAL_HTTP_VERSION: u8 = 7;
-/// The version that introduced leases, waiting and [`Request::Probe`].
-pub const LEASE_VERSION: u8 = 8;
 /// The most permit ids in a [`Request::Renew`].
 pub const MAX_RENEWED: usize = 1000;
 
@@ -58,15 +50,14 @@ pub enum Request<'a, C> {
     ReserveFor(C, u64),
     /// Pauses the keys of a check, or only that of one limit, for this many nanoseconds.
     Pause(C, #[serde(borrow)] Option<&'a str>, u64),
-    /// Decides an HTTP request. The check's attributes replace those that the node derives.
-    CheckHttp(C, #[serde(borrow)] Box<HttpRequest<'a>>),
-    /// As `CheckHttp`, for a client that reads `Tollgate-Report` instead of passing it on to the end user.
-    CheckReportableHttp(C, #[serde(borrow)] Box<HttpRequest<'a>>),
-    /// Reports the status of the response to an HTTP request.
-    ReportHttp(C, #[serde(borrow)] Box<HttpRequest<'a>>, u16),
+    /// Keeps the numbers of the later variants, like the next two.
+    Unused11,
+    Unused12,
+    Unused13,
     /// Removes the charges of a receipt to some limits. A line feed ends each of their names.
     RefundLimits(&'a str, &'a str),
-    /// As `CheckReportableHttp`, but it also takes permits. With a status, as `ReportHttp`.
+    /// Decides an HTTP request and takes its permits, or with a status, reports its response. The check's attributes
+    /// replace those that the node derives.
     PartialHttp(
         C,
         #[serde(borrow)] Box<HttpRequest<'a>>,
@@ -93,36 +84,12 @@ pub enum Request<'a, C> {
 
 /// The number of variants of [`Request`].
 const REQUESTS: u32 = 21;
-/// Those of them that version 7 has.
-const PARTIAL_HTTP_REQUESTS: u32 = 16;
-/// Those of them that version 6 has.
-const REFUND_LIMITS_REQUESTS: u32 = 15;
-/// Those of them that version 5 has.
-const HTTP_REPORT_REQUESTS: u32 = 14;
-/// Those of them that version 4 has.
-const HTTP_REQUESTS: u32 = 12;
-/// Those of them that version 3 has.
-const WITHDRAWAL_REQUESTS: u32 = 11;
-/// Those of them that [`ADJUSTMENTS_VERSION`] has.
-const ADJUSTMENT_REQUESTS: u32 = 9;
 
 impl<C> Request<'_, C> {
     /// The version byte of its frame.
     #[must_use]
     pub const fn version(&self) -> u8 {
-        if matches!(self, Self::Check(_)) {
-            PROTOCOL_VERSION
-        } else if matches!(self, Self::ReserveFor(..) | Self::Pause(..)) {
-            super::WITHDRAWAL_VERSION
-        } else if matches!(self, Self::CheckHttp(..)) {
-            super::HTTP_REQUEST_VERSION
-        } else if matches!(self, Self::CheckReportableHttp(..) | Self::ReportHttp(..)) {
-            super::http_request::HTTP_REPORT_VERSION
-        } else if matches!(self, Self::RefundLimits(..)) {
-            REFUND_LIMITS_VERSION
-        } else if matches!(self, Self::PartialHttp(..)) {
-            PARTIAL_HTTP_VERSION
-        } else if matches!(
+        if matches!(
             self,
             Self::DeclaredHttp(..)
                 | Self::Probe
@@ -132,7 +99,7 @@ impl<C> Request<'_, C> {
         ) {
             LEASE_VERSION
         } else {
-            ADJUSTMENTS_VERSION
+            CLIENT.oldest()
         }
     }
 
@@ -171,28 +138,11 @@ pub fn read_request(mut body: &[u8]) -> Result<Request<'_, Check<'_>>, CodecErro
     Ok(request)
 }
 
-/// Whether a body has a request type that is newer than `version`.
+/// Whether a body has a request type that this build does not serve.
 #[must_use]
 #[inline]
-pub fn is_unknown_request(version: u8, mut body: &[u8]) -> bool {
-    let known = if version < ADJUSTMENTS_VERSION {
-        1
-    } else if version == ADJUSTMENTS_VERSION {
-        ADJUSTMENT_REQUESTS
-    } else if version == super::WITHDRAWAL_VERSION {
-        WITHDRAWAL_REQUESTS
-    } else if version == super::HTTP_REQUEST_VERSION {
-        HTTP_REQUESTS
-    } else if version == super::http_request::HTTP_REPORT_VERSION {
-        HTTP_REPORT_REQUESTS
-    } else if version == REFUND_LIMITS_VERSION {
-        REFUND_LIMITS_REQUESTS
-    } else if version == PARTIAL_HTTP_VERSION {
-        PARTIAL_HTTP_REQUESTS
-    } else {
-        REQUESTS
-    };
-    codec::take::<u32>(&mut body).is_ok_and(|variant| variant >= known)
+pub fn is_unknown_request(mut body: &[u8]) -> bool {
+    matches!(codec::take::<u32>(&mut body), Ok(11..=13 | REQUESTS..))
 }
 
 /// Appends a check to a body.

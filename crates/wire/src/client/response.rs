@@ -16,7 +16,7 @@ use crate::{
     verdict::RawVerdict,
 };
 
-/// A response other than a fault of version 1.
+/// A response other than a [`Fault`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Response {
@@ -80,7 +80,7 @@ pub struct AdjustedLimit {
     pub node: Option<String>,
 }
 
-/// The fault kinds of version 2. Nothing was changed.
+/// The faults that concern a right or a receipt. Nothing was changed.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Rejection {
@@ -186,7 +186,7 @@ pub fn put_wait(body: &mut Vec<u8>, max_wait: Nanos) -> Result<(), CodecError> {
     )
 }
 
-/// Reads a response of any version.
+/// Reads a response.
 ///
 /// # Errors
 /// [`CodecError`] if the body is not exactly one response.

@@ -109,12 +109,7 @@ fn subfolders_are_read_and_their_invalid_files_fail() {
 
     fs::write(folder.join("a/backup.yaml"), LIMITS).unwrap();
     fs::write(folder.join("a/binary"), [0xff]).unwrap();
-    assert_check(
-        folder,
-        "",
-        2,
-        "backup.yaml:1:1: domain: duplicate domain",
-    );
+    assert_check(folder, "", 2, "backup.yaml:1:1: domain: duplicate domain");
     assert_check(folder, "", 2, "binary: cannot be read");
 }
 

@@ -52,7 +52,6 @@ use crate::{
         withdrawal::OnClose,
     },
     limiter::Limiter,
-    refunds::RefundSupport,
     refusal::{Complaint, Grounds, Notice, RefusalStyle, accepts_html, complaint},
     tap::Source,
 };
@@ -152,10 +151,7 @@ pub(in crate::http) async fn decide<L: Limiter, O, B: Body<Data = Bytes>>(
         }
     };
     let mut response = respond(limiter, Ok(&decision), name, &is_browser, now, on_close);
-    let support = RefundSupport {
-        reads_entries: middleware.reads_refunds,
-    };
-    if let Some(wanted) = support.add_entries(&decision, wanted_reports) {
+    if let Some(wanted) = wanted_reports.into_header(&decision, middleware.reads_refunds) {
         response.headers_mut().insert(&REPORT, wanted);
     }
     if request.fields.status.is_none() {

@@ -27,11 +27,7 @@ fn inline(name: &str, key: &[&str]) -> Limit {
 
 fn with(change: impl FnOnce(&mut u64, &mut Nanos, &mut u64)) -> LimitSpec {
     let mut spec = spec("per-user", &["user", "ip"]);
-    let AlgorithmSpec::SlidingWindow {
-        window,
-        slices,
-    } = &mut spec.algorithm
-    else {
+    let AlgorithmSpec::SlidingWindow { window, slices } = &mut spec.algorithm else {
         panic!("{spec:?} is no sliding window");
     };
     let mut limit = 100;
@@ -84,10 +80,7 @@ fn an_invalid_spec_names_its_field() {
         ("key", spec("n", &[""])),
         ("key", spec("n", &too_many)),
         ("limit", with(|limit, _, _| *limit = MAX_UNITS + 1)),
-        (
-            "window",
-            with(|_, window, _| *window = Nanos::new(999_999)),
-        ),
+        ("window", with(|_, window, _| *window = Nanos::new(999_999))),
         ("window", with(|_, window, _| *window = Nanos::MAX)),
         ("slices", with(|_, _, slices| *slices = 0)),
         ("slices", with(|_, _, slices| *slices = 61)),

@@ -46,7 +46,8 @@ fn algorithms() -> impl Strategy<Value = AlgorithmSpec> {
     ]);
     let slices = prop_oneof![5 => 0_u64..62, 1 => any::<u64>()];
     prop_oneof![
-        (spans(), slices).prop_map(|(window, slices)| AlgorithmSpec::SlidingWindow { window, slices }),
+        (spans(), slices)
+            .prop_map(|(window, slices)| AlgorithmSpec::SlidingWindow { window, slices }),
         spans().prop_map(|window| AlgorithmSpec::SlidingLog { window }),
         spans().prop_map(|window| AlgorithmSpec::FixedWindow { window }),
         (0_usize..5, zone).prop_map(|(unit, time_zone)| AlgorithmSpec::CalendarWindow {

@@ -1,4 +1,4 @@
-//! The messages of client protocol versions 2 and 3.
+//! The client messages with receipts, permits and adjustments.
 
 use tollgate_limit::{AdjustedCounter, Nanos, NodeId};
 use tollgate_wire::client::{
@@ -46,25 +46,23 @@ fn requests<C: Clone>(check: C) -> [(Request<'static, C>, &'static str); 8] {
 }
 
 #[test]
-fn requests_of_version_2() {
+fn requests_with_receipts() {
     let check = Check::policy("p").attribute("k", "v").cost(3).peek();
     for (request, golden) in requests(&check) {
         let mut body = Vec::new();
         client::put_request(&mut body, &request).unwrap();
-        assert_eq!((request.version(), &body), (2, &unhex(golden)));
-        assert!(client::is_unknown_request(1, &body));
-        assert!(!client::is_unknown_request(2, &body));
+        assert_eq!((request.version(), &body), (7, &unhex(golden)));
+        assert!(!client::is_unknown_request(&body));
     }
     for (request, golden) in requests(check) {
         let body: &[u8] = unhex(golden).leak();
         assert_eq!(client::read_request(body), Ok(request));
         assert!((0..body.len()).all(|end| client::read_request(&body[..end]).is_err()));
     }
-    assert!(client::is_unknown_request(2, &[9]));
 }
 
 #[test]
-fn requests_of_version_3() {
+fn requests_with_durations() {
     fn requests<C: Clone>(check: C) -> [(Request<'static, C>, &'static str); 3] {
         [
             (
@@ -85,14 +83,12 @@ fn requests_of_version_3() {
     for (request, golden) in requests(&check) {
         let mut body = Vec::new();
         client::put_request(&mut body, &request).unwrap();
-        assert_eq!((request.version(), &body), (3, &unhex(golden)));
-        assert!(client::is_unknown_request(2, &body));
-        assert!(!client::is_unknown_request(3, &body));
+        assert_eq!((request.version(), &body), (7, &unhex(golden)));
+        assert!(!client::is_unknown_request(&body));
     }
     for (request, golden) in requests(check) {
         assert_eq!(client::read_request(unhex(golden).leak()), Ok(request));
     }
-    assert!(client::is_unknown_request(3, &[11]));
 }
 
 #[track_caller]
@@ -103,7 +99,7 @@ fn read_golden(body: &[u8], golden: &str) -> Response {
 }
 
 #[test]
-fn a_receipted_answer_wraps_an_answer_of_version_1() {
+fn a_receipted_answer_wraps_a_plain_answer() {
     let (mut plain, mut body) = (Vec::new(), Vec::new());
     client::put_decision(&mut plain, &decision()).unwrap();
     client::put_receipted(&mut body, &decision(), "id", Some("p"), None).unwrap();

@@ -1,17 +1,18 @@
-//! The messages that describe an HTTP request, since client protocol version 4.
+//! The messages that describe an HTTP request.
 
 use tollgate_wire::client::{self, Check, HttpRequest, HttpResponse, Request, Response};
 
 use crate::samples::unhex;
 
-const REQUEST: &str = "0b 00 0170 01 016b 0176 03 00 \
+/// A check and its HTTP request.
+const REQUEST: &str = "00 0170 01 016b 0176 03 00 \
     033a3a31 03474554 012f 04610a620a 043a3a320a 08686561643d676574 07";
 const RESPONSE: &str = "04 fbad01 04610a620a 027b7d 01";
 /// The receipt `id`, and an admission without limits.
 const DECISION: &str = "02 026964 00 00 01 02 01 00";
 
 #[test]
-fn the_request_of_version_4() {
+fn the_request_with_some_fields() {
     let check = Check::policy("p").attribute("k", "v").cost(3);
     let http = Box::new(HttpRequest {
         peer: "::1",
@@ -22,62 +23,37 @@ fn the_request_of_version_4() {
         reading: "head=get",
         unchecked: 7,
     });
-    let request = Request::CheckHttp(&check, http.clone());
-    let mut body = Vec::new();
-    client::put_request(&mut body, &request).unwrap();
-    assert_eq!((request.version(), &body), (4, &unhex(REQUEST)));
-    assert!(client::is_unknown_request(3, &body));
-    assert!(!client::is_unknown_request(4, &body));
-    assert!(client::is_unknown_request(4, &[12]));
-    for (newer, variant, status) in [
-        (
-            Request::CheckReportableHttp(&check, http.clone()),
-            12,
-            &[][..],
-        ),
-        (
-            Request::ReportHttp(&check, http.clone(), 404),
-            13,
-            &[251, 0x94, 1],
-        ),
-    ] {
-        let mut written = Vec::new();
-        client::put_request(&mut written, &newer).unwrap();
-        assert_eq!(written, [&[variant], &body[1..], status].concat());
-        assert_eq!(newer.version(), 5);
-        assert!(!client::is_unknown_request(5, &written));
-    }
     let partial = client::PartialRequest {
         fields: "*",
         states_proxies: true,
     };
-    let newest = Request::PartialHttp(&check, http.clone(), partial, None);
-    let mut written = Vec::new();
-    client::put_request(&mut written, &newest).unwrap();
-    assert_eq!(written, [&[15], &body[1..], &[1, b'*', 1, 0]].concat());
-    assert_eq!(newest.version(), 7);
-    assert!(client::is_unknown_request(6, &written));
+    let request = Request::PartialHttp(&check, http.clone(), partial, None);
+    let mut body = Vec::new();
+    client::put_request(&mut body, &request).unwrap();
+    assert_eq!(
+        (request.version(), &body),
+        (7, &unhex(&format!("0f {REQUEST} 012a 01 00")))
+    );
     let body: &[u8] = body.leak();
     assert_eq!(
         client::read_request(body),
-        Ok(Request::CheckHttp(check, http))
+        Ok(Request::PartialHttp(check, http, partial, None))
     );
     assert!((0..body.len()).all(|end| client::read_request(&body[..end]).is_err()));
 }
 
 #[test]
-fn the_request_of_version_6() {
+fn the_refund_of_some_limits() {
     let request = Request::RefundLimits("id", "a\n");
     let mut body = Vec::new();
     client::put_request(&mut body, &request).unwrap();
-    assert_eq!((request.version(), &body), (6, &unhex("0e 026964 02610a")));
-    assert!(client::is_unknown_request(5, &body));
-    assert!(!client::is_unknown_request(6, &body));
+    assert_eq!((request.version(), &body), (7, &unhex("0e 026964 02610a")));
+    assert!(!client::is_unknown_request(&body));
 }
 
 #[test]
 fn the_requests_of_version_8() {
-    let body = unhex(&format!("10 {} 012a 01 00 03612062 01 0207", &REQUEST[3..]));
+    let body = unhex(&format!("10 {REQUEST} 012a 01 00 03612062 01 0207"));
     let read = client::read_request(&body).unwrap();
     let Request::DeclaredHttp(check, http, partial, None, declared) = read else {
         panic!("{read:?}");
@@ -102,14 +78,15 @@ fn the_requests_of_version_8() {
         let mut written = Vec::new();
         client::put_request(&mut written, &request).unwrap();
         assert_eq!((request.version(), &written[..]), (8, golden));
-        assert!(client::is_unknown_request(7, golden));
-        assert!(!client::is_unknown_request(8, golden));
+        assert!(!client::is_unknown_request(golden));
     }
-    assert!(client::is_unknown_request(8, &[0x15]));
+    for unknown in [11, 12, 13, 21] {
+        assert!(client::is_unknown_request(&[unknown]));
+    }
 }
 
 #[test]
-fn the_response_of_version_4() {
+fn the_response() {
     let response = HttpResponse {
         status: 429,
         headers: "a\nb\n".to_owned(),

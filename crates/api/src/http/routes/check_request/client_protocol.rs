@@ -19,7 +19,7 @@ use crate::{
 type Call<'a> = (
     &'a HttpRequest<'a>,
     Option<u16>,
-    Option<PartialRequest<'a>>,
+    PartialRequest<'a>,
     Declarations<'a>,
     Option<&'a dyn Waiter>,
 );
@@ -42,9 +42,7 @@ pub(crate) fn start_request(
     }
     let reading = Some(Reading::parse(http.reading));
     let started = request.start(limiter, now, inline, reading, (None, waiter));
-    let mut started = started.map_err(|Incomplete(list)| PartialRequest::incomplete(list))?;
-    // Middleware of 0.10.0 would pass the header on to the end user.
-    started.fields.take_if(|_| partial.is_none());
+    let started = started.map_err(|Incomplete(list)| PartialRequest::incomplete(list))?;
     match &started.checked {
         Err(CheckError::UnknownPolicy { name }) if limiter.lacks_policy_files() => {
             return Err(Fault {
@@ -155,7 +153,7 @@ fn describe<'a>(
     cost: Cost,
     http: &HttpRequest<'a>,
     status: Option<u16>,
-    partial: Option<PartialRequest<'a>>,
+    partial: PartialRequest<'a>,
 ) -> Result<DescribedRequest<'a>, crate::fault::Fault> {
     let text = |text: &'a str| Text(text.into());
     let list = |list: &'a str| list.split_terminator('\n').map(text).collect();
@@ -171,9 +169,8 @@ fn describe<'a>(
         method: text(http.method),
         target: text(http.target),
         headers: list(http.headers),
-        trusted_proxies: (partial.is_none_or(|it| it.states_proxies))
-            .then(|| list(http.trusted_proxies)),
-        list: partial.map(|it| text(it.fields)),
+        trusted_proxies: partial.states_proxies.then(|| list(http.trusted_proxies)),
+        list: Some(text(partial.fields)),
         attributes: BTreeMap::new(),
         status,
     };

@@ -121,10 +121,7 @@ impl Draft {
 fn drafts() -> impl Strategy<Value = Draft> {
     let window = WINDOW;
     let algorithms = select(vec![
-        AlgorithmSpec::SlidingWindow {
-            window,
-            slices: 5,
-        },
+        AlgorithmSpec::SlidingWindow { window, slices: 5 },
         AlgorithmSpec::SlidingLog { window },
         AlgorithmSpec::FixedWindow { window },
         AlgorithmSpec::TokenBucket {
