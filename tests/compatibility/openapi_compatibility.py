@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from typing import Any
 from urllib.request import urlopen
 
-# The changelog has an upgrade step for this: a proxy's refusal has only these fields of a decision.
-WITHDRAWN = re.compile(r"ProxyRefusal(?! has (allowed|error|message)$)[ .]")
+# The changelog has an upgrade step for this schema, which no operation used.
+WITHDRAWN = re.compile(r"the schema Motion |Motion[ .]")
 
 
 def document_of(binary: str) -> dict[str, Any]:

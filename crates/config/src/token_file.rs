@@ -210,8 +210,7 @@ fn entries(text: &str) -> Vec<Entry<'_>> {
         .collect()
 }
 
-/// The form of an entry that a command sends: as written if that is valid, because a node before release 0.5.0 that
-/// reads the same file accepts no other.
+/// The form of an entry that a command sends: as written if that is valid.
 pub(crate) fn preferred(text: &str) -> Result<String, EntryError> {
     let token = unwrapped(text)?;
     Ok(Token::new(text.trim()).map_or(token, |_valid| text.trim().to_owned()))
@@ -251,7 +250,7 @@ fn rank(name: &str) -> u8 {
     }
 }
 
-/// Release 0.5.0 takes the first secret in the order of names. All nodes must agree, so this takes no other, and fails
+/// Takes the first secret in the order of names, so that all nodes agree, and fails
 /// unless that one is clearly the token.
 fn token_member(object: &Map<String, Value>) -> Result<&str, EntryError> {
     let named = object.iter().filter(|(name, _)| names_a_secret(name));

@@ -18,7 +18,7 @@ use tollgate_limit::Nanos;
 pub(crate) const MIN_DEADLINE: Duration = Duration::from_millis(50);
 /// The most to which distance or throttling extends it. The clients' default timeouts are longer.
 pub(crate) const MAX_DEADLINE: Duration = Duration::from_millis(400);
-/// The most for a caller with a short timeout, such as the 100 ms of Rust clients before 0.11.0.
+/// The most for a caller with a short timeout, such as 100 ms.
 const MAX_SHORT_DEADLINE: Duration = Duration::from_millis(90);
 
 /// Has no effect until [`enable`](Self::enable) is called.

@@ -22,8 +22,7 @@ pub struct DownMembers {
 #[derive(Clone, Debug)]
 struct Entry {
     id: NodeId,
-    /// `None` if the entry comes from a member before release 0.9.0.
-    address: Option<SocketAddr>,
+    address: SocketAddr,
     ends: Nanos,
 }
 
@@ -32,7 +31,7 @@ impl DownMembers {
     /// describe.
     pub fn new(
         now: Nanos,
-        ages: impl Iterator<Item = (NodeId, Option<SocketAddr>, Nanos)>,
+        ages: impl Iterator<Item = (NodeId, SocketAddr, Nanos)>,
         full_size: usize,
     ) -> Self {
         let entries = ages
@@ -61,9 +60,7 @@ impl DownMembers {
 
     /// The last peer address of each member.
     pub fn addresses(&self) -> impl Iterator<Item = (&NodeId, SocketAddr)> {
-        self.entries
-            .iter()
-            .filter_map(|entry| Some((&entry.id, entry.address?)))
+        self.entries.iter().map(|entry| (&entry.id, entry.address))
     }
 
     #[must_use]
@@ -84,12 +81,10 @@ impl DownMembers {
         self.entries.retain(|entry| now < entry.ends);
         self.full_size = active_before + self.entries.len();
         let ends = now.saturating_add(REMEMBERED_FOR);
-        self.entries
-            .extend(lost.into_iter().map(|(id, address)| Entry {
-                id,
-                address: Some(address),
-                ends,
-            }));
+        self.entries.extend(
+            lost.into_iter()
+                .map(|(id, address)| Entry { id, address, ends }),
+        );
         self.keep_newest(MemberStatus::MAX_VOTERS);
     }
 

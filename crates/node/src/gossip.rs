@@ -320,7 +320,7 @@ enum Command {
 pub(crate) enum ConnectionKind {
     /// It exists only for gossip.
     Dedicated,
-    /// This node's link to the peer. An older peer does not read gossip here, so the peer must send first.
+    /// This node's link to the peer. Gossip uses it only once the peer has sent on it.
     DialledLink,
     /// The peer's link to this node. The streams that the peer opens belong to the data plane.
     AcceptedLink,

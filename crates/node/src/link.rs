@@ -203,12 +203,12 @@ impl Link {
         connection.map_or(Nanos::ZERO, |it| it.rtt().into())
     }
 
-    /// The stream by which the peer passes packets on to third nodes, if it is connected and supports that.
+    /// The stream by which the peer passes packets on to third nodes, if it is connected.
     pub(crate) fn tunnel(&self) -> Option<Tunnel> {
         let mut state = self.state.lock();
         let connection = state.connection.as_ref()?;
         if state.tunnel.is_none() {
-            state.tunnel = Tunnel::open(self.peer.clone(), connection.clone());
+            state.tunnel = Some(Tunnel::open(self.peer.clone(), connection.clone()));
         }
         state.tunnel.clone()
     }

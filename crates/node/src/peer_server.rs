@@ -114,14 +114,11 @@ pub(crate) async fn serve_peer(server: Arc<PeerServer>, connection: Connection, 
     let Some(protocol) = peer_protocol(&connection) else {
         return;
     };
-    // A dialler before release 0.5.0 takes no datagrams on this connection.
-    if connection.max_datagram_size().is_some() {
-        server.introductions.share(
-            peer.clone(),
-            connection.clone(),
-            ConnectionKind::AcceptedLink,
-        );
-    }
+    server.introductions.share(
+        peer.clone(),
+        connection.clone(),
+        ConnectionKind::AcceptedLink,
+    );
     while let Ok((send, receive)) = connection.accept_bi().await {
         let (server, connection, peer) = (Arc::clone(&server), connection.clone(), peer.clone());
         tokio::spawn(async move {
@@ -195,7 +192,7 @@ async fn serve_stream(
                     (Arc::clone(&server.local), peer.clone(), stream.caller.boot);
                 // Replication runs on one thread, so that its events are ordered with the sending of updates.
                 let serving = server.main_runtime.spawn(async move {
-                    replication::serve_follower(&local, send, frames, &peer, boot, protocol).await
+                    replication::serve_follower(&local, send, frames, &peer, boot).await
                 });
                 return serving.await.unwrap_or(Err(StreamError::Ended));
             }

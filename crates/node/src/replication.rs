@@ -27,10 +27,10 @@ use tokio::time::sleep_until;
 use tollgate_cluster::{Report, ReportScheduler, ReportTo, SlotState};
 use tollgate_limit::{Nanos, NodeId, Series, SlotId};
 use tollgate_wire::{
+    CodecError, frame,
     identity::Phase,
     limit_ids,
-    replica::{BATCH_BYTES, HINTS_VERSION, MAX_BATCH, Order, size_of},
-    version::Protocol,
+    replica::{BATCH_BYTES, MAX_BATCH, Order, size_of},
 };
 
 pub(crate) use self::source_task::serve_follower;
@@ -257,15 +257,17 @@ fn split_into_frames(series: Vec<Series>) -> Vec<Vec<Series>> {
     frames
 }
 
-/// Fits a batch or a report to the peer's protocol. Returns its frame's version, and the bytes that precede the message.
-fn prepare_series(series: &mut [Series], protocol: Protocol) -> (u8, Vec<u8>) {
-    if !protocol.supports(HINTS_VERSION) {
-        series
-            .iter_mut()
-            .flat_map(Series::take_hints)
-            .for_each(drop);
-    }
-    let mut ids = Vec::new();
-    limit_ids::put(&mut ids, series.iter().map(|series| series.key.limit()));
-    (limit_ids::VERSION, ids)
+/// Appends a frame whose message `put` writes. The limit ids of a batch's or a report's `series` precede it.
+fn put_frame(
+    bytes: &mut Vec<u8>,
+    series: Option<&[Series]>,
+    put: impl FnOnce(&mut Vec<u8>) -> Result<(), CodecError>,
+) -> Result<(), CodecError> {
+    let Some(series) = series else {
+        return frame::put(bytes, UNNUMBERED, put);
+    };
+    frame::put_versioned(bytes, limit_ids::VERSION, UNNUMBERED, |body| {
+        limit_ids::put(body, series.iter().map(|series| series.key.limit()));
+        put(body)
+    })
 }

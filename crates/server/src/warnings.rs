@@ -51,8 +51,6 @@ pub(crate) struct Survey {
     pub(crate) reports: Vec<(String, HealthReport)>,
     /// The active members that did not report, and why.
     pub(crate) silent: Vec<(String, String)>,
-    /// The members that run a release before 0.11.0.
-    pub(crate) older: Vec<String>,
     /// Whether the node had too many queries in progress to ask the others.
     pub(crate) is_busy: bool,
     pub(crate) switches: Switches,
@@ -181,14 +179,6 @@ impl Survey {
                            warnings may be missing; try again, or ask another node";
             warnings.push(warning(WarningKind::Node, message, &[]));
         }
-        let older: Vec<_> = self.older.iter().map(String::as_str).collect();
-        if !older.is_empty() {
-            let message = format!(
-                "releases before 0.11.0 are not supported beside this one; upgrade {}",
-                names(&older)
-            );
-            warnings.push(warning(WarningKind::OlderRelease, &message, &older));
-        }
         warnings
     }
 
@@ -202,6 +192,7 @@ impl Survey {
                 let findings = findings.chain(&report.open_advice);
                 findings.map(|finding| (finding, id.as_str()))
             })
+            // A member of 0.11.0 states this beside its count.
             .filter(|((kind, _), _)| kind != WarningKind::UncheckedRequests.name());
         group(stated).into_iter().map(|((kind, text), ids)| {
             let names = names(&ids);

@@ -56,7 +56,7 @@
 //! - **P16. A fault never invents units.** No number or order of faults makes a counter exceed what was admitted. A
 //!   check whose response was lost can count twice, and a lost refund leaves its charge, but each adds only its own
 //!   units. After a stop of all nodes, a disk from before a reset can show the old usage, flagged `degraded`, until the
-//!   others have restored theirs. This needs peer protocol version 7 on all members.
+//!   others have restored theirs.
 //!
 //! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
 

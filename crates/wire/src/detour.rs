@@ -1,4 +1,4 @@
-//! UDP packets on their way around a broken link. Peer protocol version 2.
+//! UDP packets on their way around a broken link.
 //!
 //! The dialler of a peer connection sends them as frames on a unidirectional stream. A packet takes
 //! two hops, and stays encrypted between its source and its destination.
@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{CodecError, codec, frame};
 
-/// The peer protocol version that introduced relaying.
-pub const VERSION: u8 = 2;
+/// The version byte of these frames.
+const VERSION: u8 = 2;
 
 /// Which of its two hops a packet is on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! Peer version 5: tells a peer which limit each key belongs to, so that it can share its memory among the limits.
+//! Tells a peer which limit each key belongs to, so that it can share its memory among the limits.
 //!
 //! A frame of this version starts with a list of ids, and continues with a message of version 1. A shape has one id,
 //! which applies to every key that uses the shape. A batch or a report has one for each series.

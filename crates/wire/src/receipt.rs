@@ -29,7 +29,7 @@ pub const MAX_RECEIPT_TEXT: usize = 32 * 1024;
 
 /// The version of the sealed layout.
 const VERSION: u8 = 1;
-/// The same layout, followed by [`ReceiptTerms`]. Releases before 0.5.0 cannot read it, so it is used only for terms.
+/// The same layout, followed by [`ReceiptTerms`].
 const VERSION_WITH_TERMS: u8 = 2;
 /// The initial size of the encoding buffer.
 const TYPICAL_BYTES: usize = 512;

@@ -31,12 +31,8 @@ pub const MAX_BATCH: usize = 4_096;
 pub const BATCH_BYTES: usize = 256 << 10;
 const _: () = assert!(BATCH_BYTES + MAX_WORDS * 9 < MAX_PEER_FRAME - 4_096);
 
-/// The peer version from which a node stops writing its series when it hands a slot off. See [`put_exclusive`].
+/// The version byte of the frame that [`put_exclusive`] writes.
 pub const EXCLUSIVE_VERSION: u8 = 3;
-/// The peer version from which a node drops the series that a sum supersedes, and does not need their tombstones.
-pub const SUM_VERSION: u8 = 7;
-/// The peer version from which a sliding window's series has its hints. See [`Series::take_hints`].
-pub const HINTS_VERSION: u8 = 7;
 /// The number that follows the variants of [`Delivery`].
 const EXCLUSIVE_VARIANT: u8 = 4;
 

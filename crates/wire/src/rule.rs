@@ -73,7 +73,7 @@ pub(crate) enum RawAlgorithm<'a> {
         queue: u64,
         ceiling: u64,
     },
-    /// A calendar window with a [`PeriodStart`]. Since peer version 3; series never use it.
+    /// A calendar window with a [`PeriodStart`]. Series never use it.
     BillingPeriod {
         limit: u64,
         #[serde(with = "RawUnit")]
@@ -114,8 +114,7 @@ struct RawBan {
 impl RawRule<'_> {
     /// A window with an overdraft is sent as a window of 2^53 with its limit, plus one, set aside.
     ///
-    /// Release 0.1.0 then also charges beyond the limit and reports the count, so a mixed cluster needs
-    /// no negotiation. No policy has these numbers: the smallest share is a millionth, more than 2^33.
+    /// No policy has these numbers: the smallest share is a millionth, more than 2^33.
     const fn overdraft(rule: &Rule) -> Self {
         Self {
             algorithm: RawAlgorithm::FixedWindow {

@@ -43,7 +43,7 @@ pub(super) async fn end_ms(change: &Value, target: &Target) -> Result<u64, Failu
     };
     limit.period_end_ms.ok_or_else(|| {
         unknown(&format!(
-            "the node knows no period of {policy}/{name}; that needs release 0.10.0, a fixed \
+            "the node knows no period of {policy}/{name}; that needs a fixed \
              window of an hour or more, and some usage if `starts` reads an attribute"
         ))
     })

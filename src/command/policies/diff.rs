@@ -112,8 +112,5 @@ fn limits_in(path: &Path) -> Result<Vec<LimitOutline>, Failure> {
 /// The limits in a response to `GET /v1/policies`.
 pub(in crate::command) fn running_limits(response: Answer) -> Result<Vec<LimitOutline>, Failure> {
     let loaded: PoliciesBody = parse(&require_success(response)?)?;
-    let outlines: Option<_> = loaded.limits.into_iter().map(|it| it.outline).collect();
-    outlines.ok_or_else(|| {
-        Failure::Usage("a node before 0.11.0 does not list the settings of its limits".to_owned())
-    })
+    Ok(loaded.limits.into_iter().map(|it| it.outline).collect())
 }

@@ -84,9 +84,6 @@ fn document() -> Value {
     let mut document = json!(derived);
     let schemas = &mut document["components"]["schemas"];
     constraints::add(schemas);
-    // The document of 0.10.0 also has this schema under the name `Motion`,
-    // and a generated client has a class for each name.
-    schemas["Motion"] = schemas["Handoff"].clone();
     document
 }
 

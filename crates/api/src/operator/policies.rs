@@ -51,9 +51,7 @@ pub struct LoadedLimitBody {
     pub tier_attribute: Option<String>,
     /// The default tier comes last.
     pub tiers: Vec<LoadedTierBody>,
-    // `None` only in the response of a 0.10.0 node.
-    #[schema(value_type = LimitOutline)]
-    pub outline: Option<LimitOutline>,
+    pub outline: LimitOutline,
     /// The networks that it exempts. Only with `?networks`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exempt_networks: Vec<String>,
@@ -159,7 +157,7 @@ impl LoadedLimitBody {
                 .map(|rule| RuleBody::new(limit, rule)),
             tier_attribute: limit.tier_attribute().map(str::to_owned),
             tiers: listed.chain(default).collect(),
-            outline: Some(LimitOutline::new(limit)),
+            outline: LimitOutline::new(limit),
             exempt_networks: exempt
                 .flat_map(|list| list.iter())
                 .map(IpNet::to_string)

@@ -211,7 +211,7 @@ impl RejectedFile {
         }
     }
 
-    /// Returns the first error of a file that is worse than empty. Release 0.4.0 loads a folder of empty files.
+    /// Returns the first error of a file that is worse than empty. A folder of empty files loads.
     pub(super) fn require_only_empty(files: &[Self]) -> Result<(), ConfigError> {
         let invalid = files
             .iter()

@@ -32,7 +32,7 @@ pub fn hint_words(slices: u8) -> usize {
 }
 
 impl Series {
-    /// Removes the words that say when a sliding window's units were charged, which 0.10.0 cannot read. Without them,
+    /// Removes the words that say when a sliding window's units were charged, to save them apart. Without them,
     /// each slice counts in full.
     pub fn take_hints(&mut self) -> impl Iterator<Item = u64> {
         self.window_words().into_iter().flat_map(|(slices, words)| {

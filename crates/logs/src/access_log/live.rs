@@ -52,7 +52,6 @@ pub struct CountedResponses {
     attributes: Vec<String>,
     key_attributes: Vec<String>,
     client_ip_header: String,
-    /// Nodes of 0.8.0 send neither this nor the window.
     #[serde(default)]
     trusted_proxies: Vec<String>,
     shortest_window_ms: Option<u64>,

@@ -78,7 +78,7 @@ impl foca::Identity for Gossiped {
 }
 
 /// What a node is told, and logs, when it meets one that [is too old](is_too_old).
-pub(super) const TOO_OLD: &str = "runs a release before 0.10.0; upgrade every node to 0.10.0 first, or stop all \
+pub(super) const TOO_OLD: &str = "runs a release before 0.11.0; upgrade every node to 0.11.0 first, or stop all \
                                   nodes and start them on this release";
 
 /// Whether a node shares no version of the peer protocol with this one.

@@ -1,7 +1,7 @@
 //! The pool of gossip connections: dials on demand, buffers packets during a dial and replaces stale connections.
 //!
 //! Members normally gossip on the connections of their links, which are always open. Dedicated connections serve
-//! discovery, peers without a link, and releases before 0.5.0.
+//! discovery, and peers without a link.
 //!
 //! Both sides dial, so two nodes may have several connections. All are read, and packets go to the most recently active
 //! one. A packet is either a *probe*, which expects a reply, or an *update*. The pool dials a peer in three cases:

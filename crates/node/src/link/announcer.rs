@@ -154,7 +154,7 @@ pub(super) mod tests {
     async fn a_digest_is_retried_once_the_send_queue_has_room() {
         let link = unconnected_link();
         let queue = &link.send_queue;
-        let stream = queue.start_stream(0);
+        let stream = queue.start_stream();
         let fill = || queue.put(|it| it.request(FrameId::request(1), Nanos::MAX, &Request::Ping));
         while fill().is_ok() {}
         link.send_operator_state();

@@ -209,7 +209,7 @@ mod tests {
         let link = unconnected_link();
         link.state.lock().connection = peer.unwrap().state.lock().connection.clone();
         let queue = &link.send_queue;
-        let stream = queue.start_stream(0);
+        let stream = queue.start_stream();
         for (delay_ms, has_expired) in [(100, false), (101, true)] {
             let now = link.clock.now();
             link.ping(now);

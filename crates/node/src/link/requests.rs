@@ -196,12 +196,10 @@ impl Link {
 
     /// Tells the peer once that a key was reset, if the link can take it.
     pub(crate) fn notify_reset(&self, key: KeyHash) {
-        if self.send_queue.peer_supports(reset_notice::VERSION) {
-            let put = |body: &mut Vec<u8>| reset_notice::put(body, key);
-            let _best_effort = self.send_queue.put(|writer| {
-                writer.versioned_frame(reset_notice::VERSION, FrameId::NO_REPLY, Nanos::MAX, put)
-            });
-        }
+        let put = |body: &mut Vec<u8>| reset_notice::put(body, key);
+        let _best_effort = self.send_queue.put(|writer| {
+            writer.versioned_frame(reset_notice::VERSION, FrameId::NO_REPLY, Nanos::MAX, put)
+        });
     }
 
     /// Registers a request as in flight, and queues the frames that `write` adds. A retry passes the number of its

@@ -12,7 +12,7 @@ use std::{
     hash::{BuildHasherDefault, DefaultHasher},
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU8, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
 };
 
@@ -35,8 +35,6 @@ const MAX_QUEUED_BYTES: usize = 1 << 20;
 #[derive(Debug, Default)]
 pub(super) struct SendQueue {
     queue: Mutex<Queue>,
-    /// The protocol version of the latest stream.
-    version: AtomicU8,
     /// Set when a frame expires unsent. The link clears it with its next ping.
     pub(super) has_expired: AtomicBool,
 }
@@ -98,8 +96,8 @@ impl SendQueue {
         written.map_err(|_error| NotQueued)
     }
 
-    /// Directs new frames to a new stream with this protocol version. Queued frames go to the previous stream's writer.
-    pub(super) fn start_stream(&self, version: u8) -> Arc<StreamHandle> {
+    /// Directs new frames to a new stream. Queued frames go to the previous stream's writer.
+    pub(super) fn start_stream(&self) -> Arc<StreamHandle> {
         let stream = Arc::<StreamHandle>::default();
         let empty = Queue {
             stream: Arc::clone(&stream),
@@ -108,13 +106,7 @@ impl SendQueue {
         let previous = std::mem::replace(&mut *self.queue.lock(), empty);
         *previous.stream.leftover.lock() = Some(previous.frames);
         previous.stream.ready.notify_one();
-        self.version.store(version, Ordering::Relaxed);
         stream
-    }
-
-    /// Whether the peer understands the messages that were introduced in `version`.
-    pub(super) fn peer_supports(&self, version: u8) -> bool {
-        self.version.load(Ordering::Relaxed) >= version
     }
 
     /// Waits for frames for `stream`, and moves the unexpired ones into `out`.
@@ -356,7 +348,7 @@ pub(super) mod tests {
     #[tokio::test]
     async fn queued_frames_are_taken_as_one_batch() {
         let send_queue = SendQueue::default();
-        let stream = send_queue.start_stream(0);
+        let stream = send_queue.start_stream();
         (1..=3).for_each(|id| put(&send_queue, id, 10).unwrap());
         assert_eq!(sent(&send_queue, &stream).await, [1, 2, 3]);
     }
@@ -364,7 +356,7 @@ pub(super) mod tests {
     #[tokio::test]
     async fn a_frame_whose_deadline_has_passed_is_not_sent() {
         let send_queue = SendQueue::default();
-        let stream = send_queue.start_stream(0);
+        let stream = send_queue.start_stream();
         put(&send_queue, 1, 10).unwrap();
         put(&send_queue, 2, 30).unwrap();
         put(&send_queue, 3, 10).unwrap();
@@ -378,10 +370,10 @@ pub(super) mod tests {
     #[tokio::test]
     async fn queued_frames_stay_with_a_replaced_stream() {
         let send_queue = SendQueue::default();
-        let old = send_queue.start_stream(0);
+        let old = send_queue.start_stream();
         put_rules(&send_queue, &[1]);
         put(&send_queue, 1, 10).unwrap();
-        let new = send_queue.start_stream(0);
+        let new = send_queue.start_stream();
         put(&send_queue, 2, 10).unwrap();
         let numbers = put_rules(&send_queue, &[2]);
         assert_eq!(numbers, [0], "the new stream's peer knows no rule");
@@ -399,7 +391,7 @@ pub(super) mod tests {
     #[tokio::test]
     async fn a_full_queue_rejects_frames() {
         let send_queue = SendQueue::default();
-        let stream = send_queue.start_stream(0);
+        let stream = send_queue.start_stream();
         let taken = (0..)
             .take_while(|id| put(&send_queue, *id, 10).is_ok())
             .count();
@@ -413,7 +405,7 @@ pub(super) mod tests {
     #[tokio::test]
     async fn the_rules_of_one_frame_get_distinct_numbers() {
         let send_queue = SendQueue::default();
-        let stream = send_queue.start_stream(0);
+        let stream = send_queue.start_stream();
         for limit in 0..u64::from(MAX_SHAPES) {
             put_rules(&send_queue, &[limit]);
             sent(&send_queue, &stream).await;

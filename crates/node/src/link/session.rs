@@ -148,7 +148,7 @@ impl Drop for Session {
 /// Moves the link to a new connection, and queues a ping and this node's announcements for it.
 fn attach(link: &Link, connection: &Connection) -> Arc<StreamHandle> {
     let version = peer_protocol(connection).map(|protocol| protocol.newest());
-    let stream = link.send_queue.start_stream(version.unwrap_or(0));
+    let stream = link.send_queue.start_stream();
     let now = link.clock.now();
     link.counters.connects.increment();
     let mut state = link.state.lock();
@@ -276,7 +276,6 @@ fn handle_reply(link: &Link, now: Nanos, id: FrameId, mut body: &[u8]) -> Result
             Some(sequence) => link.handle_adjustment_too_late(now, sequence),
             None => complete(Response::Failed(Failure::TooLate)),
         },
-        Reply::Fault(_) if id == FrameId::THROTTLED => {}
         // The peer does not support the frame's version, type or algorithm. This is logged once per connection.
         Reply::Fault(problem) => {
             let was_logged = std::mem::replace(&mut link.state.lock().logged_unsupported, true);

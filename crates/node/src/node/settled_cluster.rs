@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use tollgate_limit::Nanos;
 use tollgate_store::ClusterState;
-use tollgate_wire::{identity::Phase, replica::SUM_VERSION};
+use tollgate_wire::identity::Phase;
 
 use super::Node;
 use crate::{absences::AbsentNodes, owner::LocalNode, view::View};
@@ -77,9 +77,8 @@ impl ClusterStateTracker {
             self.state = state;
             local.store.set_cluster_state(now, state);
         }
-        // A node that is still joining has yet to meet the older members.
-        let do_all_read_sums = view.cluster_version() >= SUM_VERSION && view.own.is_some();
-        local.store.set_peers_read_sums(do_all_read_sums);
+        // A node that is still joining may lack some of the series that a sum would supersede.
+        local.store.allow_folds(view.own.is_some());
         // A conflict is a series that two nodes did write at once, which causes a warning of lost counts.
         let conflicts = local.store.take_conflicts();
         node.statuses.absences.record_conflicts(now, conflicts);

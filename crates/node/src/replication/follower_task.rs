@@ -18,7 +18,7 @@ use futures_util::future::BoxFuture;
 use quinn::{Connection, RecvStream, SendStream};
 use tollgate_limit::{NodeId, SlotSet};
 use tollgate_wire::{
-    CodecError, PROTOCOL_VERSION, frame,
+    CodecError, frame,
     identity::{BootId, Identity},
     limit_ids,
     peer::{Hello, Request},
@@ -27,19 +27,15 @@ use tollgate_wire::{
         saved::{Progress, STATUS_VERSION, Status},
         tokens::{self, Grant, TokenDelivery, TokenOrder},
     },
-    version::Protocol,
 };
 use tracing::{debug, warn};
 
-use super::{UNNUMBERED, prepare_series};
+use super::{UNNUMBERED, put_frame};
 use crate::{
     clock::Clock as _,
     link::{Replicate, open_stream},
     owner::{LocalNode, OrderQueue},
-    transport::{
-        frames::{Filled, FrameReader},
-        peer_protocol,
-    },
+    transport::frames::{Filled, FrameReader},
     watch,
 };
 
@@ -62,9 +58,6 @@ async fn follow(
     hello: Hello,
     mut identity: watch::Receiver<Identity>,
 ) {
-    let Some(protocol) = peer_protocol(&connection) else {
-        return;
-    };
     let requests = [Request::Hello(hello), Request::Follow];
     loop {
         let Identity { node, boot, .. } = identity.borrow_and_update().clone();
@@ -73,7 +66,7 @@ async fn follow(
         };
         tokio::select! {
             biased;
-            () = run_stream(&local, send, receive, &node, boot, protocol) => return,
+            () = run_stream(&local, send, receive, &node, boot) => return,
             () = await_restart(&mut identity, boot) => {}
         }
     }
@@ -94,7 +87,6 @@ async fn run_stream(
     receive: RecvStream,
     source: &NodeId,
     boot: BootId,
-    protocol: Protocol,
 ) {
     let orders = Arc::<OrderQueue>::default();
     let has_replaced = local.replicator.add_source(source, &orders);
@@ -122,20 +114,14 @@ async fn run_stream(
     };
     tokio::select! {
         biased;
-        () = write_orders(local, &orders, send, protocol, local.boot.0 ^ boot.0) => {}
+        () = write_orders(local, &orders, send, local.boot.0 ^ boot.0) => {}
         () = read_frames(receiver, receive) => {}
     }
 }
 
 /// Sends the queued orders. The queue delays unsubscriptions by an amount that depends on `jitter`, because a join
 /// would otherwise make all members send theirs at once.
-async fn write_orders(
-    local: &LocalNode,
-    orders: &OrderQueue,
-    mut send: SendStream,
-    protocol: Protocol,
-    jitter: u64,
-) {
+async fn write_orders(local: &LocalNode, orders: &OrderQueue, mut send: SendStream, jitter: u64) {
     let mut bytes = Vec::new();
     // This future outlives roll calls, which would otherwise restart its delay.
     let mut next_order = pin!(orders.next(jitter, &local.activity));
@@ -146,7 +132,7 @@ async fn write_orders(
             order = &mut next_order => {
                 let Some(order) = order else { return };
                 next_order.set(orders.next(jitter, &local.activity));
-                encode_order(local, order, protocol, &mut bytes)
+                encode_order(local, &order, &mut bytes)
             }
             request = orders.next_roll_call() => {
                 encode_token_order(&TokenOrder::RollCall(request), &mut bytes)
@@ -162,25 +148,17 @@ async fn write_orders(
     }
 }
 
-fn encode_order(
-    local: &LocalNode,
-    mut order: Order,
-    protocol: Protocol,
-    bytes: &mut Vec<u8>,
-) -> Result<(), CodecError> {
+fn encode_order(local: &LocalNode, order: &Order, bytes: &mut Vec<u8>) -> Result<(), CodecError> {
     if matches!(order, Order::Take(_)) {
         let epoch = local.handoff.read_tokens(|tokens| tokens.epoch_for_take());
         encode_token_order(&TokenOrder::Epoch(epoch), bytes)?;
     }
-    let (version, ids) = if let Order::Report { series, .. } = &mut order {
-        prepare_series(series, protocol)
+    let series = if let Order::Report { series, .. } = order {
+        Some(&series[..])
     } else {
-        (PROTOCOL_VERSION, Vec::new())
+        None
     };
-    frame::put_versioned(bytes, version, UNNUMBERED, |body| {
-        body.extend(ids);
-        put_order(body, &order)
-    })
+    put_frame(bytes, series, |body| put_order(body, order))
 }
 
 fn encode_token_order(order: &TokenOrder, bytes: &mut Vec<u8>) -> Result<(), CodecError> {
@@ -233,7 +211,7 @@ struct Receiver<'a> {
 }
 
 impl Receiver<'_> {
-    /// Besides deliveries, there are three newer kinds of frame. A frame has no type tag. Its `version`, the protocol
+    /// Besides deliveries, there are three other kinds of frame. A frame has no type tag. Its `version`, the protocol
     /// version that introduced its kind, serves as one.
     async fn handle_frame(&mut self, version: u8, mut body: &[u8]) -> Result<(), CodecError> {
         match version {

@@ -19,7 +19,7 @@ use std::{mem::DropGuard, sync::Arc};
 use quinn::SendStream;
 use tollgate_limit::{NodeId, SlotSet};
 use tollgate_wire::{
-    PROTOCOL_VERSION, frame,
+    frame,
     identity::BootId,
     limit_ids,
     replica::{
@@ -27,10 +27,9 @@ use tollgate_wire::{
         saved::{STATUS_VERSION, Status},
         tokens::{self, TokenDelivery, TokenOrder},
     },
-    version::Protocol,
 };
 
-use super::{UNNUMBERED, prepare_series};
+use super::{UNNUMBERED, put_frame};
 use crate::{
     clock::Clock as _,
     owner::{FollowerStream, LocalNode},
@@ -45,7 +44,6 @@ pub(crate) async fn serve_follower(
     frames: FrameReader,
     peer: &NodeId,
     boot: BootId,
-    protocol: Protocol,
 ) -> Result<(), StreamError> {
     let stream = Arc::<FollowerStream>::default();
     // Register the stream and tell the handoff state machine under one lock, so that the next `Final` uses this stream.
@@ -69,7 +67,7 @@ pub(crate) async fn serve_follower(
     tokio::select! {
         biased;
         ended = read_orders(local, frames, peer, &stream) => ended,
-        ended = write_deliveries(local, send, &stream, status_feed, protocol) => ended,
+        ended = write_deliveries(local, send, &stream, status_feed) => ended,
     }
 }
 
@@ -78,7 +76,6 @@ async fn write_deliveries(
     mut send: SendStream,
     stream: &FollowerStream,
     mut status_feed: StatusFeed,
-    protocol: Protocol,
 ) -> Result<(), StreamError> {
     let mut bytes = Vec::new();
     let ended = |_closed| StreamError::Ended;
@@ -92,24 +89,21 @@ async fn write_deliveries(
         }
         let now = local.clock.now();
         let delivery = local.replicator.poll_delivery(&local.store, now, stream);
-        if let Some(mut delivery) = delivery {
+        if let Some(delivery) = delivery {
             bytes.clear();
             if let Delivery::Final(slots) = &delivery {
                 pass_on_exclusivity(local, slots, &mut bytes)?;
                 let grant = stream.tokens.lock().take_grant(slots);
                 encode_tokens(grant.map(TokenDelivery::Grant), &mut bytes)?;
             }
-            let (version, ids) = if let Delivery::Batch(series) = &mut delivery {
-                prepare_series(series, protocol)
+            let series = if let Delivery::Batch(series) = &delivery {
+                Some(&series[..])
             } else {
-                (PROTOCOL_VERSION, Vec::new())
+                None
             };
-            frame::put_versioned(&mut bytes, version, UNNUMBERED, |body| {
-                body.extend(ids);
-                put_delivery(body, &delivery)
-            })?;
+            put_frame(&mut bytes, series, |body| put_delivery(body, &delivery))?;
             send.write_all(&bytes).await.map_err(ended)?;
-            if let Delivery::Batch(series) = &delivery {
+            if let Some(series) = series {
                 local.handoff.turns.wait_if_large(series.len()).await;
             }
         } else {
@@ -122,7 +116,6 @@ async fn write_deliveries(
     }
 }
 
-/// A follower gets such a delivery only after it has sent a [`TokenOrder`], so it can read it.
 fn encode_tokens(delivery: Option<TokenDelivery>, bytes: &mut Vec<u8>) -> Result<(), StreamError> {
     if let Some(delivery) = delivery {
         frame::put_versioned(bytes, tokens::VERSION, UNNUMBERED, |body| {
@@ -134,7 +127,7 @@ fn encode_tokens(delivery: Option<TokenDelivery>, bytes: &mut Vec<u8>) -> Result
 
 /// This node's [`Status`], as far as one follower has yet to be told of it.
 struct StatusFeed {
-    /// `None` if this node has no persistence, or the follower is too old to receive a status.
+    /// `None` if this node has no persistence.
     status: Option<watch::Receiver<Status>>,
 }
 

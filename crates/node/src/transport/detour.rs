@@ -35,9 +35,8 @@ use quinn::{
 };
 use tokio::sync::mpsc;
 use tollgate_limit::{Nanos, NodeId};
-use tollgate_wire::detour::{self, Hop, Relayed};
+use tollgate_wire::detour::{Hop, Relayed};
 
-use super::peer_protocol;
 use crate::clock::{Clock as _, TokioClock};
 
 /// The most peers with a detour. Relaying triples their traffic, which an overloaded cluster cannot afford.
@@ -293,11 +292,8 @@ pub(crate) struct Tunnel {
 }
 
 impl Tunnel {
-    /// Opens a tunnel on a dialled connection. Returns `None` if the remote node's release is too old to relay.
-    pub(crate) fn open(remote_node: NodeId, connection: Connection) -> Option<Self> {
-        if !peer_protocol(&connection)?.supports(detour::VERSION) {
-            return None;
-        }
+    /// Opens a tunnel on a dialled connection.
+    pub(crate) fn open(remote_node: NodeId, connection: Connection) -> Self {
         let remote_address = connection.remote_address();
         let (frames, mut queued) = mpsc::channel::<Vec<u8>>(MAX_QUEUED);
         crate::task::spawn_boxed(async move {
@@ -310,11 +306,11 @@ impl Tunnel {
                 }
             }
         });
-        Some(Self {
+        Self {
             remote_node,
             remote_address,
             frames,
-        })
+        }
     }
 
     /// Queues a packet. Never calls into quinn, whose locks the caller may hold.

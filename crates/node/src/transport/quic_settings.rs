@@ -32,7 +32,6 @@ use crate::{
 const IDLE: Duration = Duration::from_secs(120);
 const GOSSIP_IDLE: Duration = Duration::from_secs(30);
 /// Keeps an unused data connection and its firewall state alive. It does not detect failures.
-/// Releases before 0.5.0 close a connection after 30 s.
 const DATA_KEEP_ALIVE: Duration = Duration::from_secs(26);
 
 /// A dialler assumes this short round trip, so that it soon repeats a lost first packet. Spurious

@@ -12,7 +12,7 @@ use tracing::{error, warn};
 use crate::StartError;
 
 const DIRECTORY: &str = "state";
-/// The log of overrides and switches, inside [`DIRECTORY`]. Release 0.2.0 ignores it.
+/// The log of overrides and switches, inside [`DIRECTORY`].
 const OPERATOR_DIRECTORY: &str = "operator";
 
 pub(super) fn load(

@@ -5,7 +5,6 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 use tollgate_api::{ClusterView, ClusterWarnings, Operator as _, WarningKind};
-use tollgate_cluster::report::MemberReport;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_node::{InspectionError, Node, TokioClock};
 use tollgate_wire::{
@@ -250,24 +249,11 @@ async fn ask_members(node: &Arc<Node>) -> (ClusterWarnings, ListedBans) {
     })
 }
 
-/// Releases 0.8.0 to 0.10.0 speak a protocol that this one accepts, so only their statuses tell them apart.
-fn older_members(members: &[MemberReport]) -> Vec<String> {
-    let unsupported = ["0.8.", "0.9.", "0.10."];
-    let is_older = |release: &String| unsupported.iter().any(|it| release.starts_with(it));
-    let older = members
-        .iter()
-        .filter(|member| member.release.as_ref().is_some_and(is_older));
-    older
-        .map(|member| member.identity.node.to_string())
-        .collect()
-}
-
 fn survey(node: &Node, responses: Vec<(NodeId, Result<String, InspectionError>)>) -> Survey {
     let members = node.status().members;
     let mut survey = Survey {
         switches: node.operator_state().switches(),
         of_policies: credit::small_limits(node),
-        older: older_members(&members),
         ..Survey::default()
     };
     for (id, response) in responses {

@@ -82,7 +82,6 @@ pub(crate) fn record_refund(node: &Node, request: &CheckRequest<'_>) {
 }
 
 pub(crate) fn add_to_report(policies: &Policies, settings: &Settings, report: &mut HealthReport) {
-    let met = report.met_duties.get_or_insert_default();
     let admitted: u64 = limits(policies)
         .map(|limit| limit.tally().allowed(DecidedBy::Owner))
         .sum();
@@ -94,7 +93,7 @@ pub(crate) fn add_to_report(policies: &Policies, settings: &Settings, report: &m
             let record = limit.duty(duty);
             let checks = weighted_misses(limit, duty, admitted);
             if record.is_met() {
-                met.push(id(limit, duty));
+                report.met_duties.push(id(limit, duty));
             } else if checks > 0
                 && report.missed_duties.len() < MAX_ENTRIES
                 && let Some((kind, message)) = describe(limit, duty, settings)
@@ -111,7 +110,7 @@ pub(crate) fn add_to_report(policies: &Policies, settings: &Settings, report: &m
 }
 
 /// Failures are rare, so their duties need 100 checks instead of [`MIN_MISSES`]. The reporting member scales the
-/// count, because an older one knows no other threshold for this kind of advice.
+/// count, because duties with different thresholds share this kind of advice.
 fn weighted_misses(limit: &Limit, duty: Duty, admitted_by_all_limits: u64) -> u64 {
     let misses = u64::from(limit.duty(duty).misses());
     let scaled = |checks: u64| checks / (u64::from(Duty::MAX_MISSES) / MIN_MISSES);
@@ -152,10 +151,9 @@ pub(crate) fn has_unmet(policies: &Policies) -> bool {
 
 /// Takes over what a leaving member has seen fulfilled.
 pub(crate) fn adopt(policies: &Policies, leaver: &HealthReport) {
-    let met = leaver.met_duties.as_deref().unwrap_or_default();
     for limit in limits(policies) {
         for duty in Duty::ALL {
-            if met.contains(&id(limit, duty)) {
+            if leaver.met_duties.contains(&id(limit, duty)) {
                 limit.duty(duty).record_met();
             }
         }
@@ -164,13 +162,11 @@ pub(crate) fn adopt(policies: &Policies, leaver: &HealthReport) {
 
 pub(super) fn unmet(survey: &Survey) -> Vec<ClusterWarning> {
     let reports = || survey.reports.iter().map(|(_, report)| report);
-    let has_all_reports = !survey.is_busy
-        && survey.silent.is_empty()
-        && reports().all(|report| report.met_duties.is_some());
+    let has_all_reports = !survey.is_busy && survey.silent.is_empty();
     let mut met = BTreeSet::<u64>::new();
     let mut checks = BTreeMap::<u64, u64>::new();
     for report in reports() {
-        met.extend(report.met_duties.iter().flatten());
+        met.extend(&report.met_duties);
     }
     let mut warned = BTreeSet::new();
     let mut warnings = Vec::new();

@@ -111,7 +111,7 @@ pub(crate) fn add_rejected_files(report: &mut HealthReport, files: &[RejectedFil
 pub(crate) fn down_members(report: &HealthReport, now: Nanos) -> DownMembers {
     let ages = report.down.iter();
     let ages = ages.filter_map(|(id, ms)| {
-        let address = report.down_addresses.get(id).copied();
+        let address = *report.down_addresses.get(id)?;
         Some((NodeId::new(id)?, address, Nanos::from_millis(*ms)))
     });
     DownMembers::new(now, ages, report.full_size)

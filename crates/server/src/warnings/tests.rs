@@ -36,15 +36,13 @@ fn skips_add_up_and_one_applied_check_on_any_member_ends_the_warning() {
 }
 
 #[test]
-fn advice_needs_every_member_to_report_duties_and_an_ignored_delay_does_not() {
+fn a_fulfilled_duty_ends_advice_but_not_the_warning_of_an_ignored_delay() {
     let missed = |kind| json!({"met_duties": [], "missed_duties": [{"id": 7, "checks": 5, "policy": "p", "warning": [kind, "m"]}]});
     for (kind, other, count) in [
         ("permits_not_taken", json!({"met_duties": [8]}), 1),
         ("permits_not_taken", missed("permits_not_taken"), 1),
         ("permits_not_taken", json!({"met_duties": [7]}), 0),
-        // A report of release 0.6.0.
-        ("failures_not_reported", json!({"applied": []}), 0),
-        ("delays_ignored", json!({"applied": []}), 1),
+        ("delays_ignored", json!({"met_duties": [7]}), 1),
     ] {
         assert_eq!(messages(&[missed(kind), other]).len(), count, "{kind}");
     }

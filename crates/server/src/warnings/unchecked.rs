@@ -3,9 +3,8 @@
 use tollgate_api::{ClusterWarning, WarningKind};
 use tollgate_limit::Nanos;
 
-use super::{HealthReport, MEMBERS, MINUTE_MS, names, warning};
+use super::{HealthReport, MINUTE_MS, names, warning};
 
-const KIND: WarningKind = WarningKind::UncheckedRequests;
 /// How long the warning lasts after the last report.
 const DURATION: Nanos = Nanos::from_millis(10 * MINUTE_MS);
 
@@ -35,8 +34,6 @@ impl UncheckedRequests {
     pub(crate) fn add_to_report(&self, now: Nanos, report: &mut HealthReport) {
         if now < self.warning_end {
             report.unchecked = self.recent;
-            // Members of 0.4.0 ignore the count, and show this text instead.
-            report.add([KIND.finding(message("requests", MEMBERS))]);
         }
     }
 }
@@ -51,12 +48,10 @@ pub(super) fn sum(reports: &[(String, HealthReport)]) -> Option<ClusterWarning> 
     };
     let reporting = reports.iter().filter(|(_, report)| report.unchecked > 0);
     let ids: Vec<_> = reporting.map(|(id, _)| id.as_str()).collect();
-    Some(warning(KIND, &message(&requests, &names(&ids)), &ids))
-}
-
-fn message(requests: &str, members: &str) -> String {
-    format!(
+    let message = format!(
         "applications admitted {requests} unchecked, because no node decided (reported to \
-         {members}); see their logs for the cause, and give them the URLs of several nodes"
-    )
+         {}); see their logs for the cause, and give them the URLs of several nodes",
+        names(&ids)
+    );
+    Some(warning(WarningKind::UncheckedRequests, &message, &ids))
 }

@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, LIMIT_UNITS, check, check_with, wait_until};
 
 const USUAL_DEADLINE: Duration = Duration::from_millis(50);
 const MAX_DEADLINE: Duration = Duration::from_millis(400);
-/// The default timeout of the Rust client before 0.11.0.
+/// The timeout of a client that cannot wait for an extended deadline.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
 const KEYS: u64 = 6;
 

@@ -31,8 +31,8 @@ pub(super) struct Budget {
     is_saturated: AtomicBool,
     /// Whether the accounts have streaks, which describe the counters of a full store.
     has_streaks: AtomicBool,
-    /// Whether every peer drops the parts of a sum. Here because all shards share the budget.
-    do_peers_read_sums: AtomicBool,
+    /// Whether series may be replaced with their sum. Here because all shards share the budget.
+    may_fold: AtomicBool,
     pub(super) accounts: Arc<Accounts>,
     pub(super) receipts: ReceiptBudget,
 }
@@ -76,18 +76,18 @@ impl Budget {
             next_shard: AtomicUsize::new(0),
             is_saturated: AtomicBool::new(false),
             has_streaks: AtomicBool::new(false),
-            do_peers_read_sums: AtomicBool::new(false),
+            may_fold: AtomicBool::new(false),
             accounts: Arc::default(),
             receipts: ReceiptBudget::default(),
         }
     }
 
-    pub(super) fn do_peers_read_sums(&self) -> bool {
-        self.do_peers_read_sums.load(Relaxed)
+    pub(super) fn may_fold(&self) -> bool {
+        self.may_fold.load(Relaxed)
     }
 
-    pub(super) fn set_peers_read_sums(&self, is_understood: bool) {
-        self.do_peers_read_sums.store(is_understood, Relaxed);
+    pub(super) fn allow_folds(&self, may_fold: bool) {
+        self.may_fold.store(may_fold, Relaxed);
     }
 
     pub(super) const fn max_bytes(&self) -> usize {

@@ -131,9 +131,9 @@ impl Store {
         merge_series::merge_series(&mut shard, now, series, &self.conflicts)
     }
 
-    /// Sets whether every member knows that a sum supersedes its parts. Until then, the store folds no series.
-    pub fn set_peers_read_sums(&self, is_understood: bool) {
-        self.budget.set_peers_read_sums(is_understood);
+    /// Sets whether the store may replace series with their sum. A new store may not.
+    pub fn allow_folds(&self, may_fold: bool) {
+        self.budget.allow_folds(may_fold);
     }
 
     /// The number of *conflicts* since the last call: another store took over a series that this one was still writing.

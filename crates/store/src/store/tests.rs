@@ -58,7 +58,7 @@ pub(super) fn configured_store_of(writer: u64, config: StoreConfig) -> Store {
         first_permit: writer << 32,
         ..config
     });
-    store.set_peers_read_sums(true);
+    store.allow_folds(true);
     store
 }
 

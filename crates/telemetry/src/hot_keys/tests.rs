@@ -29,7 +29,6 @@ impl Node {
         let algorithm = AlgorithmSpec::SlidingWindow {
             window: Nanos::from_millis(3_600_000),
             slices: 10,
-            hard: true,
         };
         let spec = LimitSpec {
             key: vec!["user".to_owned()],

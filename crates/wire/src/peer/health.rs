@@ -18,10 +18,9 @@ pub use self::finding::{Finding, MEMBERS, WarningKind};
 pub struct HealthReport {
     /// The kind and the text of each problem that the member finds by itself.
     pub problems: Vec<(String, String)>,
-    /// The same for advice that an older member would take for a problem, which fails `status --strict`.
+    /// The same for the advice `degraded`.
     pub advice: Vec<(String, String)>,
-    /// Advice of any kind, known to the reader or not. Releases before 0.10.0 ignore it, whereas
-    /// they take an unknown kind in `advice` for a problem.
+    /// Advice of any other kind, known to the reader or not. It does not fail `status --strict`.
     pub open_advice: Vec<(String, String)>,
     /// The policies of each rejected file, by the text of its problem.
     pub file_policies: BTreeMap<String, BTreeSet<String>>,
@@ -59,8 +58,8 @@ pub struct HealthReport {
     pub addresses: BTreeMap<String, Addresses>,
     pub closed_keys: Vec<ClosedKey>,
     pub missed_duties: Vec<MissedDuty>,
-    /// The id of each duty that a caller has fulfilled; `None` before release 0.7.0.
-    pub met_duties: Option<Vec<u64>>,
+    /// The id of each duty that a caller has fulfilled.
+    pub met_duties: Vec<u64>,
     pub bans: Vec<ListedBan>,
     /// The bans that the member has started or met in shadow mode.
     pub shadow_bans: Vec<ListedBan>,
@@ -174,7 +173,7 @@ pub struct Addresses {
 }
 
 impl HealthReport {
-    /// Adds each finding to the list in which the members of every release expect its kind.
+    /// Adds each finding to the list in which 0.11.0 expects its kind.
     pub fn add(&mut self, findings: impl IntoIterator<Item = Finding>) {
         for Finding { kind, text } in findings {
             let list = if kind == WarningKind::Degraded {
@@ -210,7 +209,7 @@ mod tests {
     use super::{HealthReport, WarningKind};
 
     #[test]
-    fn each_kind_goes_to_the_list_in_which_older_members_expect_it() {
+    fn each_kind_goes_to_the_list_in_which_members_expect_it() {
         use WarningKind::{CountsDiscarded, Degraded, Node, NotDurable, QuotaMemory};
         let mut report = HealthReport::default();
         let kinds = [Node, QuotaMemory, Degraded, NotDurable, CountsDiscarded];

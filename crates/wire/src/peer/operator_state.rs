@@ -34,7 +34,7 @@ pub struct StateVersion {
     pub millis: u64,
     /// The node that wrote it.
     pub node: String,
-    /// That node's boot; 0 for a switch, because older releases do not pass it on.
+    /// That node's boot; 0 for a switch.
     pub boot: u64,
 }
 

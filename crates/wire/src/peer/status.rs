@@ -20,7 +20,7 @@ const MAX_TEXT: usize = 253;
 pub struct MemberStatus {
     /// The sender's current identity, which gossip would deliver later.
     pub identity: Identity,
-    /// The sender's release, such as `0.3.0`.
+    /// The sender's release, such as `0.11.0`.
     pub release: String,
     /// The name of the sender's zone.
     pub zone: Option<String>,

@@ -26,7 +26,7 @@ enum RawUnits<'a> {
         key: [u64; 2],
         cost: u64,
     },
-    /// As `Counted`, for usage under another key than its counter's. Releases before 0.6.0 reject it.
+    /// As `Counted`, for usage under another key than its counter's.
     OfTenant { position: usize, key: [u64; 2] },
 }
 

@@ -1,4 +1,4 @@
-//! Peer version 6: the messages about slot tokens on a replication stream.
+//! The messages about slot tokens on a replication stream.
 //!
 //! `tollgate_cluster::SlotTokens` explains the protocol.
 

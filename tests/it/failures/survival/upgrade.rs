@@ -6,9 +6,7 @@ use serde_json::{Value, json};
 
 use super::{AGREE, per_ip, until_settled, used};
 use crate::{
-    harness::{
-        Dev, DevOptions, Load, PATIENT, assert_exit, previous_release, text, tollgate, until,
-    },
+    harness::{Dev, DevOptions, Load, PATIENT, previous_release, text, tollgate, until},
     policies::overrides,
 };
 
@@ -325,7 +323,7 @@ fn reservations_overrides_and_a_ban_outlast_an_upgrade_under_load() {
 #[ignore = "long tier"]
 fn a_node_that_is_too_old_shares_no_cluster_with_this_release() {
     let old =
-        std::env::var_os("TOLLGATE_TOO_OLD").expect("set TOLLGATE_TOO_OLD to the binary of 0.7.0");
+        std::env::var_os("TOLLGATE_TOO_OLD").expect("set TOLLGATE_TOO_OLD to the binary of 0.10.0");
     let new = tollgate().get_program().to_owned();
     for (members, newcomer) in [(&old, &new), (&new, &old)] {
         let options = DevOptions {
@@ -340,17 +338,13 @@ fn a_node_that_is_too_old_shares_no_cluster_with_this_release() {
         cluster.restart(2);
         cluster.until_logged(
             2,
-            "upgrade every node to 0.10.0 first, or stop all nodes",
+            "upgrade every node to 0.11.0 first, or stop all nodes",
             1,
         );
         until_settled(&cluster, &[0, 1]);
         // This release exits, so that a rollout stops. The old one can only stay unready.
         match *newcomer == new {
-            true => {
-                assert_eq!(cluster.until_exit(2), Some(3));
-                let status = format!("status --to {}", cluster.nodes[0].http);
-                assert_exit(&cluster.folder, &status, 3, "upgrade it to 0.11.0 first");
-            }
+            true => assert_eq!(cluster.until_exit(2), Some(3)),
             false => {
                 let ready = until("it listens", AGREE, || cluster.node(2).get("/readyz").ok());
                 assert_eq!(ready.status, 503);

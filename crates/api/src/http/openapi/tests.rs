@@ -431,9 +431,7 @@ async fn every_documented_field_of_an_operator_response_is_written() {
     assert_eq!(all(&[&cluster, &named]), properties("Cluster"));
     assert_eq!(all(&[&named["token"]]), properties("Grant"));
     assert_eq!(all(&[&cluster["members"][0]]), properties("Member"));
-    for name in ["Handoff", "Motion"] {
-        assert_eq!(all(&[&cluster["motion"]]), properties(name));
-    }
+    assert_eq!(all(&[&cluster["motion"]]), properties("Handoff"));
     tester.operator.reach_warning.set("cut off").unwrap();
     let switched = tester
         .put("/v1/switches/kill", r#"{"on": false}"#)

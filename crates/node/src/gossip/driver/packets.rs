@@ -38,7 +38,7 @@ pub(super) fn handle_packet(
         return;
     }
     let sender = header.src.identity();
-    // A node of 0.10.0 may have admitted it. It then stays a member here too, or the placements would differ.
+    // A node of 0.11.0 may have admitted it. It then stays a member here too, or the placements would differ.
     let is_member = || {
         let member = local.membership.member(&sender.node);
         member.is_some_and(|member| member.identity.boot == sender.boot)

@@ -159,7 +159,7 @@ fn drop_oldest_ban(shard: &mut Shard, id: CounterId) -> bool {
 
 /// Replaces the series in `span` with their sum. Returns false if the counter stays as it is.
 fn fold(shard: &mut Shard, at: ClockReading, id: CounterId, span: Span) -> bool {
-    if !id.identity.can_combine_series() || !shard.budget.do_peers_read_sums() {
+    if !id.identity.can_combine_series() || !shard.budget.may_fold() {
         return false;
     }
     let Some(rule) = shard.table.newest_rule(at.now, id) else {

@@ -121,8 +121,6 @@ warning_kinds! {
     /// A limit is too small for its `tolerance` to give each member credit, or a member has no free
     /// credit account. Raise or remove the tolerance.
     NoCredit = "no_credit", public: false;
-    /// A member runs a release that is too old for this one. Upgrade it.
-    OlderRelease = "older_release", public: true;
     /// The cluster has 1,000 members, and ignores further nodes. Run a shared cluster of a few
     /// nodes.
     MemberCap = "member_cap", public: true;

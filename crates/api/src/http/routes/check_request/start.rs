@@ -100,7 +100,7 @@ impl DescribedRequest<'_> {
         })
     }
 
-    /// Whether this is a check from middleware that releases permits, unlike that of 0.10.0.
+    /// Whether this is a check from middleware that releases permits.
     const fn takes_permits(&self) -> bool {
         self.fields.list.is_some() && self.fields.status.is_none()
     }

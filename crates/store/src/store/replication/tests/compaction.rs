@@ -207,18 +207,17 @@ fn a_counter_refuses_further_series_that_began_in_one_tick() {
     }
 }
 
-/// A node of an earlier release would add a sum to its parts.
 #[test]
-fn nothing_is_folded_until_every_peer_reads_sums() {
+fn nothing_is_folded_until_that_is_allowed() {
     for request in quotas() {
         let owner = store_of(1);
-        owner.set_peers_read_sums(false);
+        owner.allow_folds(false);
         for writer in 10..40 {
             receive_fallback(&owner, writer, later(TICK * writer), &request);
         }
         owner.compact(later(600), SHARD_COUNT, ClusterState::Settled);
         assert_eq!(owner.stats().compactions, 0);
-        owner.set_peers_read_sums(true);
+        owner.allow_folds(true);
         owner.compact(later(600), SHARD_COUNT, ClusterState::Settled);
         assert_eq!((owner.stats().keys, owner.stats().foreign), (1, 0));
         assert_eq!(used_at(&owner, later(600), &request), 30, "{request:?}");
