@@ -11,7 +11,7 @@ use tollgate_wire::{
     encode_gossip,
     frame::{self, MAX_PEER_FRAME},
     identity::Identity,
-    peer::{self, MemberStatus, Request},
+    peer::{self, Request},
     replica::{
         self, Delivery,
         tokens::{TokenDelivery, TokenOrder},
@@ -45,11 +45,6 @@ fn decode(body: &[u8]) {
         while peer::read_verdict(&mut rest).is_ok() {}
     }
     round_trip(body, |mut it| peer::read_reply(&mut it), peer::put_reply);
-    round_trip(
-        body,
-        |it| MemberStatus::read(it)?.ok_or(CodecError::Malformed),
-        |out, it| it.put(out),
-    );
     round_trip(body, replica::read_order, replica::put_order);
     round_trip(body, TokenOrder::read, |out, order| order.put(out));
     round_trip(body, TokenDelivery::read, |out, delivery| delivery.put(out));

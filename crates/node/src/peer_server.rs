@@ -1,4 +1,4 @@
-//! Serves the requests of peers: checks, adjustments, reads, pings, status updates and traffic reports.
+//! Serves the requests of peers: checks, adjustments, reads, pings, status updates and queries.
 //!
 //! Each stream has one task. It reads the frames that have arrived, reads the clock once, handles them inline and
 //! responds in one write, so a check needs no task, channel or allocation. Only a check that waits for a handoff or a

@@ -7,7 +7,6 @@ use std::{
 
 use parking_lot::Mutex;
 use tollgate_limit::{Attributes, KeyHash, LimitCheck, Nanos};
-use tollgate_store::Store;
 use tollgate_wire::peer::sharing::{TenantName, TenantReport};
 
 use crate::hot_keys::text_of;
@@ -60,18 +59,14 @@ impl TenantNames {
         }
     }
 
-    pub(crate) fn report(&self, now: Nanos, store: &Store) -> TenantReport {
-        let shares = store.tenant_shares(
-            now,
-            TenantReport::MAX_BUCKETS,
-            TenantReport::TENANTS_PER_BUCKET,
-        );
+    pub(crate) fn all(&self) -> Vec<TenantName> {
         let names = self.0.lock();
-        let names = names.newer.values().chain(names.older.values());
-        TenantReport {
-            shares,
-            names: names.cloned().collect(),
-        }
+        names
+            .newer
+            .values()
+            .chain(names.older.values())
+            .cloned()
+            .collect()
     }
 
     /// The known tenants' parts of their buckets.

@@ -19,8 +19,8 @@ use tollgate_cluster::report::Counter;
 use tollgate_limit::{DecidedBy, Decider, Limit, LimitCheck, MatchReport, Nanos, Tally};
 use tollgate_store::Store;
 use tollgate_wire::peer::{
-    CheckCounts, Inspection, LimitChecks, LimitCounts, PeriodReport, TrafficReport,
-    sharing::{BucketReport, TenantReport},
+    CheckCounts, LimitChecks, LimitCounts, PeriodReport, Query, QueryReply, TrafficReport,
+    sharing::TenantReport,
 };
 
 use self::shadow::{RefusalsByMode, ShadowHistory};
@@ -278,44 +278,45 @@ impl Traffic {
             .counts_in_last(RECENT, Sample { at, totals })
     }
 
-    /// The response to an operator's question; `None` if the message is not a request.
-    pub fn respond(&self, now: Nanos, store: &Store, request: &Inspection) -> Option<Inspection> {
-        if *request == Inspection::ReportTenants {
-            return Some(Inspection::Tenants(self.tenant_names.report(now, store)));
+    /// This node's reply to an operator's query.
+    pub fn respond(&self, now: Nanos, store: &Store, query: &Query) -> QueryReply {
+        let json =
+            |source: &OnceLock<JsonSource>, filter| source.get().map(|source| source.0(filter));
+        match query {
+            Query::Health => QueryReply::Health(json(&self.health, "").unwrap_or_default()),
+            Query::Events => {
+                QueryReply::Events(json(&self.events, "").unwrap_or_else(|| "null".to_owned()))
+            }
+            Query::Tap(filter) => QueryReply::Tap(json(&self.tap, filter).unwrap_or_default()),
+            Query::Traffic { step_ms, lag_ms } => {
+                QueryReply::Traffic(Box::new(self.full_report(now, *step_ms, *lag_ms)))
+            }
+            Query::Tenants => QueryReply::Tenants(self.tenant_report(now, store)),
+            Query::Refusals(keys) => QueryReply::Refusals(
+                keys.iter()
+                    .map(|key| self.refusals.read(now, *key))
+                    .collect(),
+            ),
+            Query::Aliases(aliases) => QueryReply::Aliases(self.hot.resolve(aliases)),
         }
-        if *request == Inspection::ReportBuckets {
-            let parts = self.tenant_names.parts().into_iter();
-            let refusals = parts.map(|part| (part, self.refusals.read(now, part).count));
-            return Some(Inspection::Buckets(BucketReport {
-                buckets: store.shared_buckets(now, TenantReport::MAX_BUCKETS),
-                refusals: refusals.filter(|(_, count)| *count > 0).collect(),
-            }));
+    }
+
+    fn tenant_report(&self, now: Nanos, store: &Store) -> TenantReport {
+        let parts = self.tenant_names.parts().into_iter();
+        let refusals = parts.map(|part| (part, self.refusals.read(now, part).count));
+        TenantReport {
+            shares: store.tenant_shares(
+                now,
+                TenantReport::MAX_BUCKETS,
+                TenantReport::TENANTS_PER_BUCKET,
+            ),
+            names: self.tenant_names.all(),
+            buckets: store.shared_buckets(now, TenantReport::MAX_BUCKETS),
+            refusals: refusals.filter(|(_, count)| *count > 0).collect(),
         }
-        if *request == Inspection::ReportHealth {
-            let json = self.health.get().map(|source| source.0(""));
-            return Some(Inspection::Health(json.unwrap_or_default()));
-        }
-        if *request == Inspection::ReportEvents {
-            let json = self.events.get().map(|source| source.0(""));
-            return Some(Inspection::Events(
-                json.unwrap_or_else(|| "null".to_owned()),
-            ));
-        }
-        if let Inspection::PollTap(query) = request {
-            let json = self.tap.get().map(|source| source.0(query));
-            return Some(Inspection::Tapped(json.unwrap_or_default()));
-        }
-        if let Inspection::ReportRefusals(keys) = request {
-            let refusals = keys.iter().map(|key| self.refusals.read(now, *key));
-            return Some(Inspection::Refusals(refusals.collect()));
-        }
-        // An alias stands for a key whose credential is masked in the report of the busiest keys.
-        if let Inspection::ResolveAliases(aliases) = request {
-            return Some(Inspection::Aliases(self.hot.resolve(aliases)));
-        }
-        let Inspection::ReportTraffic { step_ms, lag_ms } = *request else {
-            return None;
-        };
+    }
+
+    fn full_report(&self, now: Nanos, step_ms: u32, lag_ms: u32) -> TrafficReport {
         let steps = Steps {
             length_ms: step_ms.into(),
             // The last complete step ended `lag_ms` ago, so the current step has lasted that long.
@@ -325,12 +326,12 @@ impl Traffic {
         let span = steps.start_age(TrafficReport::STEPS);
         report.shadow = Some(Box::new(shadow::report(self, now, span, &report)));
 
-        report.period = Some(PeriodReport {
+        report.period = PeriodReport {
             refused: self.hot.most_refused(now, span, RefusalKind::Both),
             skipped: self.checks_by_limit(now, span, Tally::skipped, |it| &it.skipped),
             remote: self.checks_by_limit(now, span, Tally::remote, |it| &it.remote),
-        });
-        Some(Inspection::Traffic(Box::new(report)))
+        };
+        report
     }
 
     /// Reports the busiest keys, the checks over time, and the busiest limits.

@@ -2,6 +2,7 @@
 //!
 //! Invariant: decoding allocates at most a bounded multiple of the input size, whatever lengths the
 //! input claims. Strings and bytes are borrowed before they are copied, and lists are not preallocated.
+//! The one exception is [`read_owned`], which has a fixed bound.
 
 use bincode::config::{Configuration, Limit, LittleEndian, Varint};
 use bytes::{Buf, BufMut};
@@ -79,6 +80,17 @@ pub(crate) fn take<'a, T: Deserialize<'a>>(body: &mut &'a [u8]) -> Result<T, Cod
     Ok(value)
 }
 
+/// Reads a whole body as a type that owns its strings and lists. A false length can allocate up to eight times the size
+/// of a frame, so this suits only the reply to a request of this node.
+pub(crate) fn read_owned<T: DeserializeOwned>(body: &[u8]) -> Result<T, CodecError> {
+    // bincode counts eight bytes against its limit for an integer that takes one.
+    let config = CONFIG.with_limit::<{ 8 * VALUE_LIMIT }>();
+    let decoded = bincode::serde::decode_from_slice(body, config);
+    let (value, read) = decoded.map_err(|_error| CodecError::Malformed)?;
+    end(body.get(read..).ok_or(CodecError::Malformed)?)?;
+    Ok(value)
+}
+
 /// Like [`take`] for a `u64`, but several times faster, as it builds no decoder.
 #[inline]
 pub(crate) fn take_u64(body: &mut &[u8]) -> Result<u64, CodecError> {
@@ -141,11 +153,6 @@ pub(crate) fn name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<&'de st
         return Err(D::Error::custom("a name is too long"));
     }
     Ok(name)
-}
-
-/// Like [`name`], but returns an owned string.
-pub(crate) fn owned_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
-    name(deserializer).map(str::to_owned)
 }
 
 /// Fails if a body is longer than what fits into a frame.

@@ -8,25 +8,23 @@
 //!
 //! A check is a header followed by one *ask* per limit in the same body, so neither side allocates a list.
 
+mod as_tuple;
 mod check;
 pub mod health;
-mod inspection;
 mod operator_state;
+mod query;
 mod reply;
 mod request;
-pub mod reset_notice;
 pub mod sharing;
 mod status;
 mod switches;
-pub mod throttled;
+mod tag;
+mod traffic;
 
 pub use self::{
     check::{CheckHead, MAX_ASKS, PeerRequest, Route},
-    inspection::{
-        CheckCounts, Inspection, KeyCounts, KeyRefusals, LimitChecks, LimitCounts, PeriodReport,
-        RefusedKey, ShadowReport, TrafficReport,
-    },
     operator_state::{StateEntry, StateMessage, StateValue, StateVersion},
+    query::{KeyRefusals, Query, QueryReply},
     reply::{
         Attribution, PENDING_VERSION, Reply, Verdicts, is_pending, put_pending, put_reply,
         put_verdicts, read_reply, read_verdict,
@@ -37,4 +35,8 @@ pub use self::{
     },
     status::{Absence, Loss, MemberStatus},
     switches::{Register, Switches},
+    traffic::{
+        CheckCounts, KeyCounts, LimitChecks, LimitCounts, PeriodReport, RefusedKey, ShadowReport,
+        TrafficReport,
+    },
 };

@@ -20,7 +20,7 @@ pub(super) fn report(millis: u64) -> TrafficReport {
     report
 }
 
-/// A report of a current release, in which the limit skipped 45 checks and the key was last refused a minute ago.
+/// A report in which the limit skipped 45 checks and the key was last refused a minute ago.
 pub(super) fn report_with_period() -> TrafficReport {
     let mut report = report(10_000);
     let mut key = report.keys[0].clone();
@@ -35,10 +35,10 @@ pub(super) fn report_with_period() -> TrafficReport {
         name: "per-key".to_owned(),
         checks: 45,
     }];
-    report.period = Some(PeriodReport {
+    report.period = PeriodReport {
         refused,
         skipped,
         remote: Vec::new(),
-    });
+    };
     report
 }

@@ -42,7 +42,8 @@ pub struct ClusterTrafficBody {
     pub skipped: Vec<SkippedChecksBody>,
     /// For each configured limit with checks in the period, those that the entry node decided itself.
     pub local: Vec<LocalChecksBody>,
-    /// The members of release 0.3.0. They add nothing to `skipped` and `local`, and only their last 10 to 20 seconds to `refused_keys`.
+    /// Always empty.
+    // A client of 0.11.0 requires the field.
     pub partial: Vec<String>,
     pub would_refuse: WouldRefuseBody,
     pub enforced: EnforcedBody,
@@ -179,7 +180,7 @@ impl ClusterTrafficBody {
     pub(crate) fn new(gathered: &[MemberTraffic], now_ms: u64, step_ms: u64) -> Self {
         let mut unseparated = Vec::new();
         let (mut members, mut missing, mut reports) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut checks, mut partial) = (Sums::default(), Vec::new());
+        let mut checks = Sums::default();
         for (node, report) in gathered {
             let id = node.as_str();
             match report {
@@ -197,7 +198,6 @@ impl ClusterTrafficBody {
                         per_second: own.per_second,
                         total: own.total,
                     });
-                    partial.extend(report.period.is_none().then(|| id.to_owned()));
                     unseparated.extend(report.shadow.is_none().then(|| id.to_owned()));
                     reports.push(report);
                 }
@@ -229,7 +229,7 @@ impl ClusterTrafficBody {
             refused_keys: refused_keys(&reports),
             skipped: skipped(&reports),
             local: local(&reports),
-            partial,
+            partial: Vec::new(),
             would_refuse: WouldRefuseBody::new(&reports, unseparated),
             enforced: EnforcedBody::new(&reports),
         }
@@ -306,32 +306,19 @@ fn keys(reports: &[&TrafficReport]) -> Vec<KeyTrafficBody> {
     sums.into_values().collect()
 }
 
-fn refused_keys<'a>(reports: &[&'a TrafficReport]) -> Vec<RefusedKeyBody> {
+fn refused_keys(reports: &[&TrafficReport]) -> Vec<RefusedKeyBody> {
     let mut sums = BTreeMap::new();
-    let mut add = |key: &'a KeyCounts, idle_ms: u64, seen_with: Option<&'a [(String, String)]>| {
-        let sum = sums.entry(identity(key));
-        let seen_with = seen_with.map(to_map);
+    for refused in reports.iter().flat_map(|report| &report.period.refused) {
+        let seen_with = to_map(&refused.seen_with);
+        let sum = sums.entry(identity(&refused.key));
         let sum = sum.or_insert_with(|| RefusedKeyBody {
-            seen_with: seen_with.clone().unwrap_or_default(),
-            ..RefusedKeyBody::new(key)
+            seen_with: seen_with.clone(),
+            ..RefusedKeyBody::new(&refused.key)
         });
-        sum.refused = sum.refused.saturating_add(key.refused);
-        sum.idle_ms = sum.idle_ms.min(idle_ms);
-        if let Some(seen_with) = seen_with {
-            sum.seen_with
-                .retain(|name, value| seen_with.get(name) == Some(value));
-        }
-    };
-    for period in reports.iter().filter_map(|report| report.period.as_ref()) {
-        for it in &period.refused {
-            add(&it.key, it.idle_ms, Some(&it.seen_with));
-        }
-    }
-    // Older members do not say what they have seen a key with.
-    for report in reports.iter().filter(|report| report.period.is_none()) {
-        for key in report.keys.iter().filter(|it| it.refused > 0) {
-            add(key, report.keys_ms, None);
-        }
+        sum.refused = sum.refused.saturating_add(refused.key.refused);
+        sum.idle_ms = sum.idle_ms.min(refused.idle_ms);
+        sum.seen_with
+            .retain(|name, value| seen_with.get(name) == Some(value));
     }
     let mut keys: Vec<_> = sums.into_values().collect();
     keys.sort_by_key(|it| Reverse(it.refused));
@@ -339,15 +326,11 @@ fn refused_keys<'a>(reports: &[&'a TrafficReport]) -> Vec<RefusedKeyBody> {
     keys
 }
 
-/// Leaves out the members that report no skipped checks, so that their decided checks do not lower a share.
 fn skipped(reports: &[&TrafficReport]) -> Vec<SkippedChecksBody> {
     let (mut skipped, mut decided) = (BTreeMap::new(), BTreeMap::new());
     let add = |sum: &mut u64, checks: u64| *sum = sum.saturating_add(checks);
     for report in reports {
-        let Some(period) = &report.period else {
-            continue;
-        };
-        for it in &period.skipped {
+        for it in &report.period.skipped {
             add(
                 skipped.entry((&it.policy, &it.name)).or_default(),
                 it.checks,
@@ -375,10 +358,8 @@ fn skipped(reports: &[&TrafficReport]) -> Vec<SkippedChecksBody> {
 fn local(reports: &[&TrafficReport]) -> Vec<LocalChecksBody> {
     let mut sums: BTreeMap<_, (u64, u64)> = BTreeMap::new();
     for report in reports {
-        let Some(period) = &report.period else {
-            continue;
-        };
-        let remote: BTreeMap<_, _> = period
+        let remote: BTreeMap<_, _> = report
+            .period
             .remote
             .iter()
             .map(|it| ((&it.policy, &it.name), it.checks))

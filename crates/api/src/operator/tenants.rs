@@ -4,15 +4,13 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use serde::{Deserialize, Serialize};
 use tollgate_limit::{KeyHash, SharedBucket, Tenant, TenantShare};
-use tollgate_wire::peer::sharing::{BucketReport, TenantName, TenantReport};
+use tollgate_wire::peer::sharing::{TenantName, TenantReport};
 use utoipa::ToSchema;
 
 /// What the members know of tenants.
 #[derive(Clone, Debug, Default)]
 pub struct TenantReports {
     pub reports: Vec<TenantReport>,
-    /// Releases before 0.6.0 send none.
-    pub buckets: Vec<BucketReport>,
     /// The members that have not reported, each with the reason.
     pub missing: BTreeMap<String, String>,
 }
@@ -83,7 +81,7 @@ impl TenantsBody {
         }
         let mut refusals = BTreeMap::<_, u64>::new();
         let mut states = BTreeMap::new();
-        for report in &gathered.buckets {
+        for report in &gathered.reports {
             for (part, count) in &report.refusals {
                 let sum = refusals.entry(*part).or_default();
                 *sum = sum.saturating_add(*count);

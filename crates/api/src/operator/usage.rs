@@ -17,7 +17,7 @@ use tollgate_limit::{
     AttributeError, Attributes, FairShare, KeyHash, Limit, MismatchCause, Nanos, NodeId, Outcome,
     Override, OverrideId, Policy, Rule, Tenant, TierNumber, is_mask, parse_network,
 };
-use tollgate_wire::peer::Inspection;
+use tollgate_wire::peer::Query;
 use utoipa::ToSchema;
 
 use self::tiers::TierView;
@@ -31,7 +31,7 @@ use super::{
 use crate::explain::exclusion;
 
 /// The most counters that one request reads.
-pub(crate) const MAX_COUNTERS: usize = Inspection::MAX_ALIASES;
+pub(crate) const MAX_COUNTERS: usize = Query::MAX_KEYS;
 
 /// The attributes of an operator's query, in which a mask stands for its credential.
 pub(crate) struct Customer<'a> {

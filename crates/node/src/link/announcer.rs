@@ -14,7 +14,7 @@ use std::sync::{
 use tollgate_limit::Nanos;
 use tollgate_wire::{
     CodecError,
-    peer::{MemberStatus, StateMessage, throttled},
+    peer::{MemberStatus, Request, StateMessage},
 };
 use tracing::debug;
 
@@ -64,12 +64,9 @@ impl Link {
     }
 
     pub(crate) fn send_throttled(&self) {
-        let queued = self.send_queue.put(|writer| {
-            writer.versioned_frame(throttled::VERSION, FrameId::THROTTLED, Nanos::MAX, |body| {
-                body.extend(throttled::BODY);
-                Ok(())
-            })
-        });
+        let queued = self
+            .send_queue
+            .put(|writer| writer.request(FrameId::THROTTLED, Nanos::MAX, &Request::Throttled));
         if queued.is_err() {
             self.announcer
                 .is_status_delayed
@@ -121,15 +118,14 @@ fn write_digest(
     digest: u64,
     deadline: Nanos,
 ) -> Result<(), CodecError> {
-    let (version, id) = (StateMessage::VERSION, FrameId::OPERATOR_STATE);
-    let put = |body: &mut Vec<u8>| StateMessage::Digest(digest).put(body);
-    writer.versioned_frame(version, id, deadline, put)
+    let request = Request::OperatorState(StateMessage::Digest(digest));
+    writer.request(FrameId::OPERATOR_STATE, deadline, &request)
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use tollgate_limit::NodeId;
-    use tollgate_wire::{identity::BootId, peer::Request};
+    use tollgate_wire::identity::BootId;
 
     use super::*;
     use crate::{

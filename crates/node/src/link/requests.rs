@@ -20,10 +20,7 @@ use tollgate_limit::{
 use tollgate_wire::{
     CodecError,
     identity::BootId,
-    peer::{
-        Attribution, CheckHead, PeerRequest, Request, Route, put_check, reset_notice,
-        sharing::{self, SharingRequest},
-    },
+    peer::{Attribution, CheckHead, PeerRequest, Request, Route, put_check, put_request},
 };
 
 use super::{Link, State, late_replies::LateReply, send_queue::FrameWriter, session::FrameId};
@@ -150,8 +147,9 @@ impl Link {
             if tenants.is_empty() {
                 return writer.frame(id, deadline, |body| put_check(body, &head, peer_requests));
             }
-            writer.versioned_frame(sharing::VERSION, id, deadline, |body| {
-                SharingRequest::Tenants(Tenants::from(tenants)).put(body)?;
+            let tenants = Request::Tenants(Tenants::from(tenants));
+            writer.versioned_frame(tenants.version(), id, deadline, |body| {
+                put_request(body, &tenants)?;
                 put_check(body, &head, peer_requests)
             })
         })
@@ -178,28 +176,28 @@ impl Link {
         key: KeyHash,
         length: Nanos,
     ) -> Option<SentRequest> {
-        let request = SharingRequest::Pause { key, length };
+        let request = Request::Pause { key, length };
         self.send_request(now, deadline, deadline, None, |writer, id| {
-            writer.versioned_frame(sharing::VERSION, id, deadline, |body| request.put(body))
+            writer.request(id, deadline, &request)
         })
     }
 
     /// Sends the change of a tenant's use once, if the link can take it.
     pub(crate) fn correct_use(&self, correction: UseCorrection) {
         if self.is_usable() {
-            let put = |body: &mut Vec<u8>| SharingRequest::CorrectUse(correction).put(body);
-            let _best_effort = self.send_queue.put(|writer| {
-                writer.versioned_frame(sharing::VERSION, FrameId::NO_REPLY, Nanos::MAX, put)
-            });
+            self.notify(&Request::CorrectUse(correction));
         }
     }
 
     /// Tells the peer once that a key was reset, if the link can take it.
     pub(crate) fn notify_reset(&self, key: KeyHash) {
-        let put = |body: &mut Vec<u8>| reset_notice::put(body, key);
-        let _best_effort = self.send_queue.put(|writer| {
-            writer.versioned_frame(reset_notice::VERSION, FrameId::NO_REPLY, Nanos::MAX, put)
-        });
+        self.notify(&Request::Reset(key));
+    }
+
+    fn notify(&self, request: &Request) {
+        let _best_effort = self
+            .send_queue
+            .put(|writer| writer.request(FrameId::NO_REPLY, Nanos::MAX, request));
     }
 
     /// Registers a request as in flight, and queues the frames that `write` adds. A retry passes the number of its

@@ -185,7 +185,9 @@ impl FrameWriter<'_> {
         deadline: Nanos,
         request: &Request,
     ) -> Result<(), CodecError> {
-        self.frame(id, deadline, |body| put_request(body, request))
+        self.versioned_frame(request.version(), id, deadline, |body| {
+            put_request(body, request)
+        })
     }
 
     pub(super) fn frame(

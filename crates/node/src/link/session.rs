@@ -52,14 +52,17 @@ pub(super) struct Connected {
     pub(super) receive: RecvStream,
 }
 
-/// Opens a stream, and sends `requests`, which get no reply. Returns `None` if the connection has ended.
+/// Opens a stream, and sends `requests` without ids. Returns `None` if the connection has ended.
 pub(crate) async fn open_stream(
     connection: &Connection,
     requests: &[Request],
 ) -> Option<(SendStream, RecvStream)> {
     let (mut bytes, id) = (Vec::new(), FrameId::NO_REPLY.to_wire());
     for request in requests {
-        frame::put(&mut bytes, id, |body| put_request(body, request)).ok()?;
+        frame::put_versioned(&mut bytes, request.version(), id, |body| {
+            put_request(body, request)
+        })
+        .ok()?;
     }
     let (mut send, receive) = connection.open_bi().await.ok()?;
     send.write_all(&bytes).await.ok()?;

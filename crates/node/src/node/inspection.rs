@@ -1,12 +1,4 @@
-//! Sends an operator's query to every member and collects the responses. These are the queries:
-//!
-//! - What traffic has the member received?
-//! - Which tenants use its shared buckets?
-//! - What does it contribute to the cluster's warnings?
-//! - What are its recent events?
-//! - Which checks has it sampled for a tap?
-//! - How often has it recently refused these counters?
-//! - Which counters do these aliases stand for? A member that has reported a credential's mask remembers its counter.
+//! Sends an operator's query to every member and collects the responses. [`Query`] lists the queries.
 //!
 //! Each query uses a stream of its own, so a large response never delays a check's frames. A member that does not
 //! respond is reported with the cause, and never as having no traffic.
@@ -19,20 +11,18 @@ use tokio::time::timeout;
 use tollgate_limit::{Attributes, Enforcement, KeyHash, Limit, Nanos, NodeId};
 use tollgate_telemetry::{JsonSource, LimitActivity, key_label};
 use tollgate_wire::{
-    frame,
     identity::Identity,
     peer::{
-        Hello, Inspection, KeyRefusals, Request, TrafficReport,
+        Hello, KeyRefusals, Query, QueryReply, Request, TrafficReport,
         health::{ClosedKey, KeyLabel, ListedBan},
-        put_request,
-        sharing::{BucketReport, TenantReport},
+        sharing::TenantReport,
     },
 };
 
 use super::Node;
 use crate::{
     adjustments::CorrectionObserver,
-    link::Link,
+    link::{Link, open_stream},
     transport::frames::{Filled, FrameReader},
 };
 
@@ -40,8 +30,6 @@ use crate::{
 pub(super) const MAX_INSPECTIONS: usize = 32;
 /// How long a query waits for a permit, and then for each member.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// A stream carries only one query, so its frames need no distinct ids.
-const FRAME_ID: u64 = 0;
 
 /// Why a member's answer is missing. Nothing was changed.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -60,73 +48,40 @@ pub enum InspectionError {
     Busy,
 }
 
+/// The reply of each member, this node first.
+type Replies<T> = Vec<(NodeId, Result<T, InspectionError>)>;
+
+/// A function that takes the content out of one variant of [`QueryReply`].
+macro_rules! content_of {
+    ($variant:ident) => {
+        |reply| {
+            let QueryReply::$variant(content) = reply else {
+                return None;
+            };
+            Some(content)
+        }
+    };
+}
+
 impl Node {
     /// The traffic of every member, this node first. Returns within 4 s.
     ///
     /// Each report counts the checks in steps of `step_ms`. The last complete step ended `lag_ms` ago. Because that
     /// time is relative, the steps of all members line up even if their clocks differ.
-    pub async fn cluster_traffic(
-        &self,
-        step_ms: u32,
-        lag_ms: u32,
-    ) -> Vec<(NodeId, Result<TrafficReport, InspectionError>)> {
-        let report = |response| {
-            let Inspection::Traffic(report) = response else {
-                return Err(InspectionError::Unreachable);
-            };
-            Ok(*report)
-        };
-        let request = Inspection::ReportTraffic { step_ms, lag_ms };
-        let responses = self.query_all(&request).await.into_iter();
-        responses
-            .map(|(node, response)| (node, response.and_then(report)))
-            .collect()
+    pub async fn cluster_traffic(&self, step_ms: u32, lag_ms: u32) -> Replies<Box<TrafficReport>> {
+        self.query_all(&Query::Traffic { step_ms, lag_ms }, content_of!(Traffic))
+            .await
     }
 
     /// Each member's recent refusals of these counters, in their order. Returns within 4 s.
-    pub async fn cluster_refusals(
-        &self,
-        keys: Vec<KeyHash>,
-    ) -> Vec<(NodeId, Result<Vec<KeyRefusals>, InspectionError>)> {
-        let refusals = |response| {
-            let Inspection::Refusals(refusals) = response else {
-                return Err(InspectionError::Unreachable);
-            };
-            Ok(refusals)
-        };
-        let responses = self
-            .query_all(&Inspection::ReportRefusals(keys))
+    pub async fn cluster_refusals(&self, keys: Vec<KeyHash>) -> Replies<Vec<KeyRefusals>> {
+        self.query_all(&Query::Refusals(keys), content_of!(Refusals))
             .await
-            .into_iter();
-        responses
-            .map(|(node, response)| (node, response.and_then(refusals)))
-            .collect()
     }
 
     /// What every member knows of tenants. Returns within 4 s.
-    pub async fn cluster_tenants(&self) -> Vec<(NodeId, Result<TenantReport, InspectionError>)> {
-        let report = |response| {
-            let Inspection::Tenants(report) = response else {
-                return Err(InspectionError::Unreachable);
-            };
-            Ok(report)
-        };
-        let responses = self.query_all(&Inspection::ReportTenants).await.into_iter();
-        responses
-            .map(|(node, response)| (node, response.and_then(report)))
-            .collect()
-    }
-
-    /// The reports of shared buckets from the members that have sent one. Returns within 4 s.
-    pub async fn cluster_buckets(&self) -> Vec<BucketReport> {
-        let responses = self.query_all(&Inspection::ReportBuckets).await.into_iter();
-        let reports = responses.filter_map(|(_, response)| {
-            let Inspection::Buckets(report) = response.ok()? else {
-                return None;
-            };
-            Some(report)
-        });
-        reports.collect()
+    pub async fn cluster_tenants(&self) -> Replies<TenantReport> {
+        self.query_all(&Query::Tenants, content_of!(Tenants)).await
     }
 
     /// Lists a key that this node has paused for `left`. Returns its name, unless the pause is known already.
@@ -169,8 +124,8 @@ impl Node {
     }
 
     /// The health report of every member, this node first. Returns within 4 s.
-    pub async fn cluster_health(&self) -> Vec<(NodeId, Result<String, InspectionError>)> {
-        self.query_json(&Inspection::ReportHealth).await
+    pub async fn cluster_health(&self) -> Replies<String> {
+        self.query_all(&Query::Health, content_of!(Health)).await
     }
 
     /// Sets the observer of corrections, and the function that lists this node's recent events within one frame. Only
@@ -187,8 +142,8 @@ impl Node {
     }
 
     /// The recent events of every member, this node first; `null` if it has not enabled them. Returns within 4 s.
-    pub async fn cluster_events(&self) -> Vec<(NodeId, Result<String, InspectionError>)> {
-        self.query_json(&Inspection::ReportEvents).await
+    pub async fn cluster_events(&self) -> Replies<String> {
+        self.query_all(&Query::Events, content_of!(Events)).await
     }
 
     /// Sets the function that answers a tap's query within one frame. Only the first call counts.
@@ -197,36 +152,15 @@ impl Node {
     }
 
     /// The response of every member to a tap's query, this node first. Returns within 4 s.
-    pub async fn cluster_tap(
-        &self,
-        query: String,
-    ) -> Vec<(NodeId, Result<String, InspectionError>)> {
-        self.query_json(&Inspection::PollTap(query)).await
-    }
-
-    async fn query_json(
-        &self,
-        request: &Inspection,
-    ) -> Vec<(NodeId, Result<String, InspectionError>)> {
-        let json = |response| {
-            let (Inspection::Health(json) | Inspection::Events(json) | Inspection::Tapped(json)) =
-                response
-            else {
-                return Err(InspectionError::Unreachable);
-            };
-            Ok(json)
-        };
-        let responses = self.query_all(request).await.into_iter();
-        responses
-            .map(|(node, response)| (node, response.and_then(json)))
-            .collect()
+    pub async fn cluster_tap(&self, query: String) -> Replies<String> {
+        self.query_all(&Query::Tap(query), content_of!(Tap)).await
     }
 
     /// The health report of one peer, if it arrives within 2 s.
     pub async fn peer_health(&self, peer: &Identity) -> Option<String> {
         let routes = self.routes.load_full();
-        let query = self.query_peer(routes.link_to(&peer.node), &Inspection::ReportHealth);
-        let Inspection::Health(json) = query.await.ok()? else {
+        let query = self.query_peer(routes.link_to(&peer.node), &Query::Health);
+        let QueryReply::Health(json) = query.await.ok()? else {
             return None;
         };
         Some(json)
@@ -244,30 +178,30 @@ impl Node {
     }
 
     /// Maps each [alias](tollgate_limit::Limit::alias_of) that some member knows to the key of its counter. Looks up
-    /// only the first [`Inspection::MAX_ALIASES`]. Returns within 4 s.
+    /// only the first [`Query::MAX_KEYS`]. Returns within 4 s.
     pub async fn resolve_aliases(&self, mut aliases: Vec<KeyHash>) -> BTreeMap<KeyHash, KeyHash> {
-        aliases.truncate(Inspection::MAX_ALIASES);
+        aliases.truncate(Query::MAX_KEYS);
         let known_here = self.traffic.hot.resolve(&aliases);
         if known_here.len() == aliases.len() {
             return known_here.into_iter().collect();
         }
-        let mut keys = BTreeMap::new();
-        for (_, response) in self.query_all(&Inspection::ResolveAliases(aliases)).await {
-            if let Ok(Inspection::Aliases(pairs)) = response {
-                keys.extend(pairs);
-            }
-        }
-        keys
+        let replies = self
+            .query_all(&Query::Aliases(aliases), content_of!(Aliases))
+            .await;
+        replies
+            .into_iter()
+            .flat_map(|(_, pairs)| pairs.unwrap_or_default())
+            .collect()
     }
 
-    /// Returns the response of each member, this node first.
-    async fn query_all(
+    async fn query_all<T>(
         &self,
-        request: &Inspection,
-    ) -> Vec<(NodeId, Result<Inspection, InspectionError>)> {
-        let own_response = self.traffic.respond(self.now(), &self.local.store, request);
-        let own_response = own_response.ok_or(InspectionError::Busy);
-        let mut responses = vec![(self.config.node.clone(), own_response)];
+        query: &Query,
+        content_of: fn(QueryReply) -> Option<T>,
+    ) -> Replies<T> {
+        let content = |reply| content_of(reply).ok_or(InspectionError::Unreachable);
+        let own_reply = self.traffic.respond(self.now(), &self.local.store, query);
+        let mut replies = vec![(self.config.node.clone(), content(own_reply))];
 
         let permit = timeout(TIMEOUT, self.inspection_permits.acquire()).await;
         let has_permit = permit.is_ok();
@@ -275,61 +209,45 @@ impl Node {
         let queries = routes.view.members.iter().map(|peer| {
             let link = routes.link_to(&peer.node);
             async move {
-                let response = match has_permit {
-                    true => self.query_peer(link, request).await,
+                let reply = match has_permit {
+                    true => self.query_peer(link, query).await,
                     false => Err(InspectionError::Busy),
                 };
-                (peer.node.clone(), response)
+                (peer.node.clone(), reply.and_then(content))
             }
         });
-        responses.extend(join_all(queries).await);
-        responses
+        replies.extend(join_all(queries).await);
+        replies
     }
 
     async fn query_peer(
         &self,
         link: Option<&Arc<Link>>,
-        request: &Inspection,
-    ) -> Result<Inspection, InspectionError> {
+        query: &Query,
+    ) -> Result<QueryReply, InspectionError> {
         let link = link.ok_or(InspectionError::Unreachable)?;
         let exchange = async {
             let _permit = link.inspections.acquire().await;
-            self.exchange(link, request).await
+            self.exchange(link, query).await
         };
-        match timeout(TIMEOUT, exchange).await {
-            Ok(response) => response,
-            Err(_elapsed) => Err(InspectionError::TimedOut),
-        }
-    }
-
-    /// Sends a request on a new stream. A peer that does not know it responds with a fault.
-    async fn exchange(
-        &self,
-        link: &Link,
-        request: &Inspection,
-    ) -> Result<Inspection, InspectionError> {
-        let body = self
-            .response_body(link, request)
+        let body = timeout(TIMEOUT, exchange)
             .await
-            .ok_or(InspectionError::Unreachable)?;
-        let response =
-            Inspection::read(&body).map_err(|_malformed| InspectionError::Unreachable)?;
-        response.ok_or(InspectionError::OlderRelease)
+            .map_err(|_elapsed| InspectionError::TimedOut)?;
+        let reply = QueryReply::read(&body.ok_or(InspectionError::Unreachable)?);
+        // A peer that does not know the query responds with a fault.
+        reply
+            .map_err(|_malformed| InspectionError::Unreachable)?
+            .ok_or(InspectionError::OlderRelease)
     }
 
-    async fn response_body(&self, link: &Link, request: &Inspection) -> Option<Vec<u8>> {
+    /// Sends a query on a new stream, and returns the body of the response.
+    async fn exchange(&self, link: &Link, query: &Query) -> Option<Vec<u8>> {
         let hello = Request::Hello(Hello {
             link: link.id(),
             ..self.hello()
         });
-        let mut bytes = Vec::new();
-        frame::put(&mut bytes, FRAME_ID, |body| put_request(body, &hello)).ok()?;
-        frame::put_versioned(&mut bytes, Inspection::VERSION, FRAME_ID, |it| {
-            request.put(it)
-        })
-        .ok()?;
-        let (mut send, receive) = link.connection()?.open_bi().await.ok()?;
-        send.write_all(&bytes).await.ok()?;
+        let requests = [hello, Request::Query(query.clone())];
+        let (mut send, receive) = open_stream(&link.connection()?, &requests).await?;
         send.finish().ok()?;
         let mut frames = FrameReader::new(receive);
         while frames.fill().await.ok()? == Filled::More {

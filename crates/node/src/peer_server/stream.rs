@@ -6,18 +6,15 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use tollgate_cluster::{Adjustment, SlotState};
-use tollgate_limit::{CounterRequest, LimitId, Nanos, NodeId, Tenant};
+use tollgate_limit::{CounterRequest, KeyHash, LimitId, Nanos, NodeId, Tenant};
 use tollgate_wire::{
     CodecError, frame,
     frame::Frame,
     identity::Phase,
     limit_ids,
     peer::{
-        CheckHead, Hello, Inspection, MemberStatus, PeerAdjustment, PeerRequest, Reply, Request,
-        StateMessage, is_unknown_request, put_reply, read_peer_request, read_request, reset_notice,
-        shape_number,
-        sharing::{self, SharingRequest},
-        throttled,
+        CheckHead, Hello, PeerAdjustment, PeerRequest, Reply, Request, StateMessage,
+        is_unknown_request, put_reply, read_peer_request, read_request, shape_number,
     },
     version::Protocol,
 };
@@ -31,10 +28,6 @@ use crate::{
     link::{MAX_SHAPES, Shape},
     transport::frames::{FrameReader, FramesError, StreamError},
 };
-
-/// The frame version of operator queries, member statuses and operator state. Only a frame of exactly this version can
-/// be one of those messages.
-const CONTROL_VERSION: u8 = MemberStatus::VERSION;
 
 #[derive(Debug)]
 pub(super) struct Stream {
@@ -63,7 +56,7 @@ pub(super) enum StreamKind {
 
 /// Why a request was not served.
 enum RequestError {
-    /// The caller is newer than this node. Nothing was done, and the stream continues.
+    /// The caller runs another release. Nothing was done, and the stream continues.
     Unsupported(&'static str),
     Fatal(StreamError),
 }
@@ -185,28 +178,10 @@ impl Stream {
         limit: LimitId,
         out: &mut Vec<u8>,
     ) -> Result<StreamKind, RequestError> {
-        let (Frame { id, mut body, .. }, server) = (frame, batch.server);
+        let Frame { id, mut body, .. } = frame;
+        let Batch { server, now, .. } = batch;
         if !self.protocol.supports(frame.version) {
             return Err(RequestError::Unsupported("version"));
-        }
-        if frame.version == CONTROL_VERSION
-            && let Some(kind) = self.handle_control_message(batch, frame, out)?
-        {
-            return Ok(kind);
-        }
-        if frame.version == sharing::VERSION
-            && let Some(request) = SharingRequest::take(&mut body)?
-        {
-            self.handle_sharing(batch, Frame { body, ..frame }, &request, out)?;
-            return Ok(StreamKind::Requests);
-        }
-        if frame.version == reset_notice::VERSION
-            && let Some(key) = reset_notice::read(body)?
-        {
-            if let Some(router) = server.router.upgrade() {
-                router.fallback_counters.reset(key);
-            }
-            return Ok(StreamKind::Requests);
         }
         let request = match read_request(&mut body) {
             Err(_) if is_unknown_request(frame.body) => {
@@ -217,6 +192,9 @@ impl Stream {
         match request {
             Request::Check(head) => {
                 self.handle_check(batch, Frame { body, ..frame }, &head, &[], out)?;
+            }
+            Request::Tenants(tenants) => {
+                self.handle_tenants(batch, Frame { body, ..frame }, &tenants, out)?;
             }
             Request::Shape { number, rule } => {
                 self.shapes.define(number, Some(Shape { rule, limit }))?;
@@ -231,13 +209,33 @@ impl Stream {
                 write_reply(out, id, &reply)?;
             }
             Request::Ping => write_reply(out, id, &pong(server))?,
-            // 0.10.0 can send this on a link's first stream, and announces the same switches in its digest.
-            Request::Switches(_) => write_reply(out, id, &Reply::Done)?,
             Request::Trace(trace) => self.checks.next_trace = Some((id, trace)),
             Request::Follow => return Ok(StreamKind::Replication),
-            Request::Hello(_) => {
-                return Err(StreamError::Malformed("a second hello".to_owned()).into());
+            Request::CorrectUse(correction) => server.local.store.correct_use(now, &correction),
+            Request::Pause { key, length } => write_reply(out, id, &pause(batch, key, length))?,
+            Request::Reset(key) => {
+                if let Some(router) = server.router.upgrade() {
+                    router.fallback_counters.reset(key);
+                }
             }
+            Request::Throttled => server.local.activity.throttling.handle_throttled(now),
+            Request::Status(status) => server.handle_status(now, &self.checks.peer, *status)?,
+            Request::OperatorState(StateMessage::Digest(digest)) => {
+                server
+                    .operator_state
+                    .handle_digest(now, &self.checks.peer, digest);
+            }
+            Request::OperatorState(StateMessage::Pull(digests)) => {
+                return Ok(StreamKind::Pull(digests));
+            }
+            Request::OperatorState(StateMessage::Entries(_) | StateMessage::End) => {
+                return Err(malformed("a response to no pull"));
+            }
+            Request::Query(query) => {
+                let reply = server.traffic.respond(now, &server.local.store, &query);
+                frame::put_versioned(out, frame.version, id, |body| reply.put(body))?;
+            }
+            Request::Hello(_) => return Err(malformed("a second hello")),
         }
         Ok(StreamKind::Requests)
     }
@@ -263,79 +261,20 @@ impl Stream {
         Ok(self.checks.handle(batch, check, out)?)
     }
 
-    /// The body of `frame` starts after `request`.
-    fn handle_sharing(
+    /// The body of `frame` starts at the check that the `tenants` belong to.
+    fn handle_tenants(
         &mut self,
         batch: Batch<'_>,
         mut frame: Frame<'_>,
-        request: &SharingRequest,
+        tenants: &[Option<Tenant>],
         out: &mut Vec<u8>,
     ) -> Result<(), RequestError> {
-        let Batch { server, now, .. } = batch;
-        match request {
-            SharingRequest::Tenants(tenants) => {
-                if let Request::Check(head) = read_request(&mut frame.body)?
-                    && usize::from(head.requests) == tenants.len()
-                {
-                    return self.handle_check(batch, frame, &head, tenants, out);
-                }
-                return Err(CodecError::Malformed.into());
-            }
-            SharingRequest::CorrectUse(correction) => {
-                server.local.store.correct_use(now, correction);
-            }
-            // A request that has waited would end its pause too late.
-            SharingRequest::Pause { length, .. } if batch.is_late && *length > Nanos::ZERO => {
-                write_reply(out, frame.id, &Reply::TooLate)?;
-            }
-            SharingRequest::Pause { key, length } => {
-                let reply = match server.local.try_pause(now, *key, *length) {
-                    verdict @ Some(_) => Reply::Counter(verdict),
-                    None => server.not_owner(),
-                };
-                write_reply(out, frame.id, &reply)?;
-            }
+        if let Request::Check(head) = read_request(&mut frame.body)?
+            && usize::from(head.requests) == tenants.len()
+        {
+            return self.handle_check(batch, frame, &head, tenants, out);
         }
-        Ok(())
-    }
-
-    /// Handles operator queries, member statuses and operator state. Returns `None` for any other request.
-    fn handle_control_message(
-        &self,
-        Batch { server, now, .. }: Batch<'_>,
-        Frame { id, body, .. }: Frame<'_>,
-        out: &mut Vec<u8>,
-    ) -> Result<Option<StreamKind>, StreamError> {
-        if body == throttled::BODY {
-            server.local.activity.throttling.handle_throttled(now);
-            return Ok(Some(StreamKind::Requests));
-        }
-        if let Some(message) = Inspection::read(body)? {
-            // An `Inspection` is an operator's query or the response to one. Only queries belong on this stream.
-            let unexpected = || StreamError::Malformed("a response to no question".to_owned());
-            let response = server
-                .traffic
-                .respond(now, &server.local.store, &message)
-                .ok_or_else(unexpected)?;
-            frame::put_versioned(out, Inspection::VERSION, id, |it| response.put(it))?;
-            return Ok(Some(StreamKind::Requests));
-        }
-        if let Some(status) = MemberStatus::read(body)? {
-            server.handle_status(now, &self.checks.peer, status)?;
-            return Ok(Some(StreamKind::Requests));
-        }
-        match StateMessage::read(body)? {
-            Some(StateMessage::Digest(digest)) => {
-                server
-                    .operator_state
-                    .handle_digest(now, &self.checks.peer, digest);
-                Ok(Some(StreamKind::Requests))
-            }
-            Some(StateMessage::Pull(digests)) => Ok(Some(StreamKind::Pull(digests))),
-            // The other messages are responses to a `Pull`, which this node never sends on this stream.
-            Some(_) => Err(StreamError::Malformed("a response to no pull".to_owned())),
-            None => Ok(None),
-        }
+        Err(CodecError::Malformed.into())
     }
 
     fn read_peer_requests(&mut self, count: u8, mut body: &[u8]) -> Result<(), RequestError> {
@@ -412,6 +351,21 @@ fn read_counter(Batch { server, now, .. }: Batch<'_>, request: CounterRequest) -
         }
         SlotState::Awaiting | SlotState::HandedOff(_) | SlotState::NotHeld => server.not_owner(),
     }
+}
+
+fn pause(batch: Batch<'_>, key: KeyHash, length: Nanos) -> Reply {
+    // A request that has waited would end its pause too late.
+    if batch.is_late && length > Nanos::ZERO {
+        return Reply::TooLate;
+    }
+    match batch.server.local.try_pause(batch.now, key, length) {
+        verdict @ Some(_) => Reply::Counter(verdict),
+        None => batch.server.not_owner(),
+    }
+}
+
+fn malformed(problem: &str) -> RequestError {
+    StreamError::Malformed(problem.to_owned()).into()
 }
 
 /// The response to a ping. Its fingerprints let the peer notice that the two nodes differ.

@@ -217,7 +217,7 @@ async fn requests_of_a_newer_peer_are_unsupported_and_the_stream_continues() {
     frame::put_versioned(&mut newer_shape, 99, 7, |body| put_request(body, &shape)).unwrap();
     let exchange = [
         (request(&Request::Hello(hello(&cluster))), None),
-        (raw(&[11]), Some("request")),
+        (raw(&[13]), Some("request")),
         (raw(&[0xee; 1000]), Some("request")),
         // A known rule is replaced by one with algorithm 99, then by one in a newer frame.
         (request(&shape), None),

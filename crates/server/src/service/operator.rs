@@ -120,7 +120,14 @@ impl Operator for Service {
         Box::pin(async move {
             let reports = self.node.cluster_traffic(step_ms, lag_ms).await.into_iter();
             reports
-                .map(|(node, report)| (node, report.map_err(|error| error.to_string())))
+                .map(|(node, report)| {
+                    (
+                        node,
+                        report
+                            .map(|report| *report)
+                            .map_err(|error| error.to_string()),
+                    )
+                })
                 .collect()
         })
     }
@@ -132,10 +139,7 @@ impl Operator for Service {
             if fair_share::shared_limits(&policies).next().is_none() {
                 return gathered;
             }
-            let (tenants, buckets) =
-                tokio::join!(self.node.cluster_tenants(), self.node.cluster_buckets());
-            gathered.buckets = buckets;
-            for (node, response) in tenants {
+            for (node, response) in self.node.cluster_tenants().await {
                 match response {
                     Ok(report) => gathered.reports.push(report),
                     Err(error) => {

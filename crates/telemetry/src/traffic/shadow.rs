@@ -119,11 +119,11 @@ pub(super) fn report(
     keep_busiest(&mut would_refuse.limits);
     let keys = traffic.hot.most_refused(at, DAY, RefusalKind::Shadow);
     let has_shadow_refusals = !keys.is_empty() || !would_refuse.limits.is_empty();
-    would_refuse.period = Some(period(keys));
+    would_refuse.period = period(keys);
     let enforced = has_shadow_refusals.then(|| {
         (_, enforced.keys) = traffic.hot.busiest(at, RefusalKind::Enforced);
         let keys = traffic.hot.most_refused(at, span, RefusalKind::Enforced);
-        enforced.period = Some(period(keys));
+        enforced.period = period(keys);
         enforced
     });
     ShadowReport {

@@ -9,10 +9,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tollgate_limit::{MAX_ATTRIBUTES, Override, OverrideAttribute, OverrideId, TierNumber};
 
+use super::tag;
 use crate::codec::{self, CodecError};
 
-/// The request number of all these messages.
-const VARIANT: u8 = 12;
 /// The first byte of a saved block.
 const BLOCK_FORMAT: u8 = 1;
 
@@ -142,16 +141,16 @@ impl StateMessage {
     pub fn put(&self, body: &mut Vec<u8>) -> Result<(), CodecError> {
         let start = body.len();
         match self {
-            Self::Digest(digest) => codec::put(body, &(VARIANT, 0_u8, digest))?,
+            Self::Digest(digest) => codec::put(body, &(tag::OPERATOR_STATE, 0_u8, digest))?,
             Self::Pull(digests) => {
-                body.extend([VARIANT, 1]);
+                body.extend([tag::OPERATOR_STATE, 1]);
                 codec::put_list(body, Self::BUCKETS, digests, codec::put)?;
             }
             Self::Entries(entries) => {
-                body.extend([VARIANT, 2]);
+                body.extend([tag::OPERATOR_STATE, 2]);
                 codec::put_list(body, StateEntry::MAX_BATCH, entries, put_entry)?;
             }
-            Self::End => body.extend([VARIANT, 3]),
+            Self::End => body.extend([tag::OPERATOR_STATE, 3]),
         }
         codec::fits(body.len().saturating_sub(start))
     }
@@ -161,19 +160,23 @@ impl StateMessage {
     /// # Errors
     /// [`CodecError`] if it is malformed.
     pub fn read(body: &[u8]) -> Result<Option<Self>, CodecError> {
-        let Some(mut body) = body.strip_prefix(&[VARIANT]) else {
+        let Some(mut body) = body.strip_prefix(&[tag::OPERATOR_STATE]) else {
             return Ok(None);
         };
-        let body = &mut body;
-        let message = match codec::take::<u8>(body)? {
+        let message = Self::take(&mut body)?;
+        codec::end(body)?;
+        Ok(Some(message))
+    }
+
+    /// Takes a message off a body that starts after its tag.
+    pub(super) fn take(body: &mut &[u8]) -> Result<Self, CodecError> {
+        Ok(match codec::take::<u8>(body)? {
             0 => Self::Digest(codec::take(body)?),
             1 => Self::Pull(codec::take_list(body, Self::BUCKETS, |it| codec::take(it))?),
             2 => Self::Entries(codec::take_list(body, StateEntry::MAX_BATCH, take_entry)?),
             3 => Self::End,
             _ => return Err(CodecError::Malformed),
-        };
-        codec::end(body)?;
-        Ok(Some(message))
+        })
     }
 }
 

@@ -3,10 +3,14 @@
 use std::{borrow::Cow, num::NonZeroU64};
 
 use serde::{Deserialize, Serialize};
-use tollgate_limit::{Change, Mode, Nanos, Rule, TraceContext};
+use tollgate_limit::{Change, KeyHash, Mode, Nanos, Rule, Tenants, TraceContext, UseCorrection};
 
-use super::{CheckHead, MAX_ASKS, PeerRequest, Route, Switches};
+use super::{
+    CheckHead, MAX_ASKS, MemberStatus, PeerRequest, Query, Route, StateMessage,
+    as_tuple::AsTuple as _, sharing, tag,
+};
 use crate::{
+    PROTOCOL_VERSION,
     codec::{self, CodecError},
     identity::BootId,
     rule::{ALGORITHMS, RawRule},
@@ -138,10 +142,45 @@ pub enum Request {
     Ping,
     /// Turns the stream into a [replication stream](crate::replica). It has no response.
     Follow,
-    /// The caller's switches, sent when it connects and whenever they change.
-    Switches(Switches),
     /// The trace context of the check in the next frame, which has the same id. It has no response.
     Trace(TraceContext),
+    /// The tenant of each request of the check that follows in the same body.
+    Tenants(Tenants),
+    /// Changes a tenant's recent use. It has no response and is not resent, because an error fades by itself.
+    CorrectUse(UseCorrection),
+    /// Pauses a key, unless it is paused for longer. The response is a `Counter` with the verdict of the pause.
+    Pause { key: KeyHash, length: Nanos },
+    /// Tells every peer that a key was reset, so that they forget its usage. It has no response.
+    Reset(KeyHash),
+    /// Says that the caller's CPU limit has throttled it. It has no response.
+    Throttled,
+    /// The caller's status. It has no response.
+    Status(Box<MemberStatus>),
+    /// Announces or pulls the operator state.
+    OperatorState(StateMessage),
+    /// Asks for a [`QueryReply`](super::QueryReply).
+    Query(Query),
+}
+
+impl Request {
+    /// The version byte of its frame. A peer of 0.11.0 finds a request only under this version.
+    #[must_use]
+    #[inline]
+    pub const fn version(&self) -> u8 {
+        match self {
+            Self::Hello(_)
+            | Self::Shape { .. }
+            | Self::Check(_)
+            | Self::Adjust(_)
+            | Self::Read(_)
+            | Self::Ping
+            | Self::Follow
+            | Self::Trace(_) => PROTOCOL_VERSION,
+            Self::Throttled | Self::Status(_) | Self::OperatorState(_) | Self::Query(_) => 3,
+            Self::Tenants(_) | Self::CorrectUse(_) | Self::Pause { .. } => 4,
+            Self::Reset(_) => 7,
+        }
+    }
 }
 
 /// The wire form of a check's mode and provisional flag. Only append variants.
@@ -152,10 +191,7 @@ enum RawMode {
     ConsumeProvisionally,
 }
 
-/// The wire form of a [`Request`]. Only append variants. Variant 11 is taken by
-/// [`MemberStatus`](super::MemberStatus), 12 by [`StateMessage`](super::StateMessage), and 13 and 14 by
-/// [`Inspection`](super::Inspection). Version 4 takes 22 for its `SharingRequest`, and 23 for the report of tenants.
-/// The announcement in `throttled` takes 47, and the `reset_notice` 48.
+/// The wire form of the requests with the numbers up to 10. The others have a [`tag`].
 #[derive(Serialize, Deserialize)]
 enum RawRequest<'a> {
     Hello(Cow<'a, Hello>),
@@ -188,7 +224,7 @@ enum RawRequest<'a> {
         number: u64,
     },
     Follow,
-    Switches(Cow<'a, Switches>),
+    Unused,
     Trace {
         trace: [u8; 16],
         span: NonZeroU64,
@@ -196,18 +232,16 @@ enum RawRequest<'a> {
 }
 
 /// The number of variants of [`RawRequest`].
-const REQUESTS: u32 = 11;
+const REQUESTS: u8 = 11;
 /// The variant number of [`RawRequest::Shape`].
 const SHAPE: u32 = 1;
 
-/// Whether a body that [`read_request`] rejects is a request or algorithm of a later version.
+/// Whether a body that [`read_request`] rejects is a request or algorithm of another release.
 #[must_use]
 pub fn is_unknown_request(mut body: &[u8]) -> bool {
-    match codec::take(&mut body) {
-        Ok(SHAPE) => codec::take::<(u16, u32)>(&mut body)
-            .is_ok_and(|(_number, algorithm)| algorithm >= ALGORITHMS),
-        Ok(variant) => variant >= REQUESTS,
-        Err(_) => false,
+    match codec::take::<(u32, u16, u32)>(&mut { body }) {
+        Ok((SHAPE, _number, algorithm)) => algorithm >= ALGORITHMS,
+        Ok(_) | Err(_) => take_request(&mut body) == Ok(None),
     }
 }
 
@@ -235,11 +269,27 @@ pub fn put_request(body: &mut Vec<u8>, request: &Request) -> Result<(), CodecErr
         Request::Read(request) => RawRequest::Read(*request),
         Request::Ping => RawRequest::Ping,
         Request::Follow => RawRequest::Follow,
-        Request::Switches(switches) => RawRequest::Switches(Cow::Borrowed(switches)),
         Request::Trace(TraceContext { trace, span }) => RawRequest::Trace {
             trace: *trace,
             span: *span,
         },
+        Request::Tenants(tenants) => {
+            body.extend([tag::SHARING, tag::TENANTS]);
+            return sharing::put_tenants(body, tenants);
+        }
+        Request::CorrectUse(UseCorrection { key, tenant, units }) => {
+            let fields = (key.to_tuple(), tenant.to_tuple(), units);
+            return codec::put(body, &(tag::SHARING, tag::CORRECT_USE, fields));
+        }
+        Request::Pause { key, length } => {
+            let fields = (key.to_tuple(), length.as_nanos());
+            return codec::put(body, &(tag::SHARING, tag::PAUSE, fields));
+        }
+        Request::Reset(key) => return codec::put(body, &(tag::RESET, key.to_tuple())),
+        Request::Throttled => return codec::put(body, &tag::THROTTLED),
+        Request::Status(status) => return status.put(body),
+        Request::OperatorState(message) => return message.put(body),
+        Request::Query(query) => return query.put(body),
     };
     codec::put(body, &raw)
 }
@@ -297,12 +347,21 @@ const fn raw_check(head: &CheckHead) -> RawRequest<'static> {
     }
 }
 
-/// Takes a request off a body, which must end there unless it is a check.
+/// Takes a request off a body, which must end there unless it is a check or its tenants.
 ///
 /// # Errors
-/// [`CodecError`] if the request is malformed.
+/// [`CodecError`] if the request is malformed or [unknown](is_unknown_request).
 #[inline]
 pub fn read_request(body: &mut &[u8]) -> Result<Request, CodecError> {
+    take_request(body)?.ok_or(CodecError::Malformed)
+}
+
+/// Returns `None` for a request of another release.
+#[inline]
+fn take_request(body: &mut &[u8]) -> Result<Option<Request>, CodecError> {
+    if matches!(body.first(), Some(REQUESTS..)) {
+        return take_tagged(body);
+    }
     let request = match codec::take(body)? {
         RawRequest::Hello(hello) => Request::Hello(hello.into_owned()),
         RawRequest::Shape { number, rule } => Request::Shape {
@@ -341,22 +400,57 @@ pub fn read_request(body: &mut &[u8]) -> Result<Request, CodecError> {
         RawRequest::Read(request) => Request::Read(request),
         RawRequest::Ping => Request::Ping,
         RawRequest::Follow => Request::Follow,
-        RawRequest::Switches(switches) => Request::Switches(switches.into_owned()),
+        RawRequest::Unused => return Ok(None),
         RawRequest::Trace { trace, span } => Request::Trace(TraceContext { trace, span }),
     };
     codec::end(body)?;
-    Ok(request)
+    Ok(Some(request))
+}
+
+fn take_tagged(body: &mut &[u8]) -> Result<Option<Request>, CodecError> {
+    let start = *body;
+    let request = match codec::take(body)? {
+        tag::STATUS => Request::Status(Box::new(MemberStatus::take(body)?)),
+        tag::OPERATOR_STATE => Request::OperatorState(StateMessage::take(body)?),
+        tag::SHARING => match codec::take(body)? {
+            tag::TENANTS => return Ok(Some(Request::Tenants(sharing::take_tenants(body)?))),
+            tag::CORRECT_USE => {
+                let (key, tenant) = sharing::take_tenant_of(body)?;
+                let units = codec::take(body)?;
+                Request::CorrectUse(UseCorrection { key, tenant, units })
+            }
+            tag::PAUSE => Request::Pause {
+                key: KeyHash::from_tuple(codec::take(body)?),
+                length: Nanos::new(codec::take(body)?),
+            },
+            _ => return Ok(None),
+        },
+        tag::THROTTLED => Request::Throttled,
+        tag::RESET => Request::Reset(KeyHash::from_tuple(codec::take(body)?)),
+        tag::HEALTH | tag::QUERY => {
+            *body = start;
+            let Some(query) = Query::take(body) else {
+                return Ok(None);
+            };
+            Request::Query(query)
+        }
+        // No variant number starts with these bytes.
+        254.. => return Err(CodecError::Malformed),
+        _ => return Ok(None),
+    };
+    codec::end(body)?;
+    Ok(Some(request))
 }
 
 #[inline]
 fn check_head(
     (budget_micros, mode, requests): (u32, RawMode, u8),
     way: Route,
-) -> Result<Request, CodecError> {
+) -> Result<Option<Request>, CodecError> {
     if requests == 0 || usize::from(requests) > MAX_ASKS {
         return Err(CodecError::Malformed);
     }
-    Ok(Request::Check(CheckHead {
+    Ok(Some(Request::Check(CheckHead {
         budget_micros,
         mode: match mode {
             RawMode::Peek => Mode::Peek,
@@ -365,7 +459,7 @@ fn check_head(
         is_provisional: matches!(mode, RawMode::ConsumeProvisionally),
         requests,
         way,
-    }))
+    })))
 }
 
 /// Takes the next ask of a check off its body, which must be empty after the last.

@@ -4,14 +4,13 @@ use std::net::SocketAddr;
 
 use tollgate_limit::{Nanos, NodeId, SlotSet};
 
+use super::tag;
 use crate::{
     codec::{self, CodecError},
     identity::{BootId, Identity},
     replica::slots::{put_slots, read_slots},
 };
 
-/// The number that follows the variants of [`Request`](super::Request).
-const VARIANT: u8 = 11;
 /// The longest release or zone name, in bytes.
 const MAX_TEXT: usize = 253;
 
@@ -104,7 +103,13 @@ impl MemberStatus {
         if self.release.len().max(zone.map_or(0, str::len)) > MAX_TEXT {
             return Err(CodecError::TooLarge);
         }
-        let head = (VARIANT, &self.identity, &self.release, zone, self.issuer);
+        let head = (
+            tag::STATUS,
+            &self.identity,
+            &self.release,
+            zone,
+            self.issuer,
+        );
         codec::put(body, &head)?;
         codec::put_list(body, Self::MAX_ENTRIES, &self.trusted, codec::put)?;
         codec::put_list(body, Self::MAX_ENTRIES, &self.joining, codec::put)?;
@@ -114,20 +119,13 @@ impl MemberStatus {
         codec::put_list(body, Self::MAX_VOTERS, &self.absences, put_absence)
     }
 
-    /// Reads a status. Returns `None` if the body is another kind of request.
-    ///
-    /// # Errors
-    /// [`CodecError`] if it is malformed.
-    pub fn read(body: &[u8]) -> Result<Option<Self>, CodecError> {
-        let Some(mut body) = body.strip_prefix(&[VARIANT]) else {
-            return Ok(None);
-        };
-        let body = &mut body;
+    /// Takes a status off a body that starts after its tag.
+    pub(super) fn take(body: &mut &[u8]) -> Result<Self, CodecError> {
         let (identity, release, zone, issuer): (_, &str, Option<&str>, _) = codec::take(body)?;
         if release.len().max(zone.map_or(0, str::len)) > MAX_TEXT {
             return Err(CodecError::Malformed);
         }
-        let status = Self {
+        Ok(Self {
             identity,
             release: release.to_owned(),
             zone: zone.map(str::to_owned),
@@ -138,9 +136,7 @@ impl MemberStatus {
             forgotten: codec::take_list(body, Self::MAX_VOTERS, take_node)?,
             losses: codec::take_list(body, Self::MAX_ENTRIES, take_loss)?,
             absences: codec::take_list(body, Self::MAX_VOTERS, take_absence)?,
-        };
-        codec::end(body)?;
-        Ok(Some(status))
+        })
     }
 }
 

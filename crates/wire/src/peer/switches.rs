@@ -1,11 +1,7 @@
-//! The cluster-wide switches, as nodes exchange them.
-
-use serde::{Deserialize, Serialize};
-
-use crate::codec;
+//! The cluster-wide switches.
 
 /// The switches of the whole cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Switches {
     /// Whether everything is admitted and nothing counted.
     pub kill: Register,
@@ -14,12 +10,11 @@ pub struct Switches {
 }
 
 /// The last write to a switch. The higher counter wins, and ties go to the greater node name.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Register {
     /// Increases with every write; 0 if the switch was never set.
     pub counter: u64,
     /// The node that set it; empty if it was never set.
-    #[serde(deserialize_with = "codec::owned_name")]
     pub node: String,
     /// Whether the switch is on.
     pub on: bool,

@@ -23,7 +23,7 @@ use tollgate_wire::{
 
 use crate::samples::{
     CHANGES, algorithms, allowed, attribution, hex, identity, peer_adjustment, peer_request,
-    refused, rule_on_all_terms, switches, unhex,
+    refused, rule_on_all_terms, unhex,
 };
 
 const ASK: &str = "03 fd0807060504030201 fd1817161514131211 07";
@@ -83,9 +83,10 @@ fn peer_requests() {
     request(&Request::Read(peer_request()), &format!("04 {ASK}"));
     request(&Request::Ping, "05");
     request(&Request::Follow, "08");
+    request(&Request::Throttled, "2f");
     request(
-        &Request::Switches(switches()),
-        "09 fb2c01 02 6e31 01 00 00 00",
+        &Request::Reset(tollgate_limit::KeyHash::from_halves(1, 2)),
+        "30 01 02",
     );
     let trace = TraceContext {
         trace: *b"sixteen of bytes",

@@ -13,8 +13,9 @@ use tollgate_wire::{
     frame::{self, FrameError, MAX_CLIENT_FRAME},
     identity::{BootId, Identity},
     peer::{
-        CheckHead, PeerRequest, Reply, Request, Route, put_check as put_check_of_peers, put_reply,
-        put_request, put_verdicts, read_peer_request, read_reply, read_request, read_verdict,
+        CheckHead, PeerRequest, Query, Reply, Request, Route, put_check as put_check_of_peers,
+        put_reply, put_request, put_verdicts, read_peer_request, read_reply, read_request,
+        read_verdict,
     },
     receipt,
     replica::{put_delivery, put_order, read_delivery, read_order},
@@ -23,7 +24,7 @@ use tollgate_wire::{
 use crate::samples::{
     CHANGES, algorithms, allowed, attribution, decision, deliveries, fault, identity,
     inline_calendar_check, inline_check, orders, peer_adjustment, peer_request, policy_check,
-    refused, rule_on_all_terms, switches, unhex,
+    refused, rule_on_all_terms, unhex,
 };
 
 /// A decoder may allocate this much per input byte, plus a fixed amount.
@@ -65,7 +66,7 @@ fn bodies() -> Vec<Vec<u8>> {
         .map(|change| body(&|out| put_request(out, &Request::Adjust(peer_adjustment(change)))));
     let rest = vec![
         body(&|out| put_request(out, &Request::Read(peer_request()))),
-        body(&|out| put_request(out, &Request::Switches(switches()))),
+        body(&|out| put_request(out, &Request::Query(Query::Tap("{}".to_owned())))),
         body(&|out| put_check_of_peers(out, &relayed(), [peer_request()])),
         body(&|out| put_verdicts(out, None, &[allowed(), refused()])),
         body(&|out| put_verdicts(out, Some(&attribution()), &[allowed(), refused()])),

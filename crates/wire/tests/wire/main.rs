@@ -11,6 +11,7 @@ mod golden;
 mod hostile;
 mod lock;
 mod operator_state;
+mod query;
 mod receipt;
 mod round_trip;
 mod samples;

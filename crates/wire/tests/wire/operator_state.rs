@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use tollgate_limit::{Override, OverrideAttribute, OverrideId, TierNumber};
-use tollgate_wire::peer::{StateEntry, StateMessage, StateValue, StateVersion, is_unknown_request};
+use tollgate_wire::peer::{
+    Request, StateEntry, StateMessage, StateValue, StateVersion, read_request,
+};
 
 use crate::samples::{hex, unhex};
 
@@ -40,8 +42,11 @@ fn each_message_has_its_bytes_and_rejects_any_other_length() {
         let mut body = Vec::new();
         message.put(&mut body).unwrap();
         assert_eq!(hex(&body), hex(&unhex(&expected)));
-        assert_eq!(StateMessage::read(&body), Ok(Some(message)));
-        assert!(is_unknown_request(&body));
+        assert_eq!(StateMessage::read(&body), Ok(Some(message.clone())));
+        assert_eq!(
+            read_request(&mut &*body),
+            Ok(Request::OperatorState(message))
+        );
         assert!((1..body.len()).all(|end| StateMessage::read(&body[..end]).is_err()));
         body.push(0);
         assert!(StateMessage::read(&body).is_err());

@@ -22,9 +22,9 @@ use tollgate_wire::{
     decode_gossip, encode_gossip, frame,
     identity::{BootId, Identity, MAX_TAIL, Phase},
     peer::{
-        Attribution, CheckHead, Hello, PeerAdjustment, PeerRequest, Register, Reply, Request,
-        Route, Switches, put_check, put_reply, put_request, put_verdicts, read_peer_request,
-        read_reply, read_request, read_verdict,
+        Attribution, CheckHead, Hello, PeerAdjustment, PeerRequest, Reply, Request, Route,
+        put_check, put_reply, put_request, put_verdicts, read_peer_request, read_reply,
+        read_request, read_verdict,
     },
     receipt::{self, Contents},
 };
@@ -125,14 +125,6 @@ fn way() -> impl Strategy<Value = Route> {
     ]
 }
 
-fn register() -> impl Strategy<Value = Register> {
-    ("[A-Za-z0-9._-]{0,64}", any::<(u64, bool)>()).prop_map(|(node, (counter, on))| Register {
-        counter,
-        node,
-        on,
-    })
-}
-
 fn attribution() -> impl Strategy<Value = Attribution> {
     let by = prop::sample::select(vec![DecidedBy::Owner, DecidedBy::Standby]);
     ("[A-Za-z0-9._-]{1,64}", any::<(u64, bool, bool, bool)>(), by).prop_map(
@@ -172,8 +164,7 @@ fn request() -> impl Strategy<Value = Request> {
         (any::<[u8; 16]>(), any::<NonZeroU64>())
             .prop_map(|(trace, span)| Request::Trace(TraceContext { trace, span })),
         Just(Request::Follow),
-        (register(), register())
-            .prop_map(|(kill, shadow)| Request::Switches(Switches { kill, shadow })),
+        Just(Request::Throttled),
     ]
 }
 

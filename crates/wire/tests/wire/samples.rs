@@ -12,7 +12,7 @@ use tollgate_limit::{
 use tollgate_wire::{
     client::{Check, Fault, FaultKind, InlineAlgorithm, InlineLimit, Pairs, Subject},
     identity::{BootId, Identity, Phase},
-    peer::{Attribution, PeerAdjustment, PeerRequest, Register, Switches},
+    peer::{Attribution, PeerAdjustment, PeerRequest},
     replica::{Delivery, Order},
 };
 
@@ -147,18 +147,6 @@ pub(crate) fn attribution() -> Attribution {
         degraded: true,
         repeated: false,
         provisional: false,
-    }
-}
-
-/// One switch set by `n1`, and one never set.
-pub(crate) fn switches() -> Switches {
-    Switches {
-        kill: Register {
-            counter: 300,
-            node: "n1".to_owned(),
-            on: true,
-        },
-        shadow: Register::default(),
     }
 }
 

@@ -1,12 +1,9 @@
-//! The messages of peer version 4 keep their bytes, and a truncated one is rejected.
+//! The requests for tenants and pauses keep their bytes, and a truncated one is rejected.
 
 use std::num::NonZeroU32;
 
-use tollgate_limit::{KeyHash, Nanos, Tenant, TenantShare, UseCorrection};
-use tollgate_wire::peer::{
-    Inspection, is_unknown_request,
-    sharing::{SharingRequest, TenantName, TenantReport},
-};
+use tollgate_limit::{KeyHash, Nanos, Tenant, UseCorrection};
+use tollgate_wire::peer::{Request, put_request, read_request};
 
 const KEY: KeyHash = KeyHash::from_halves(1, 2);
 pub(crate) const TENANT: Tenant = Tenant {
@@ -23,15 +20,12 @@ fn requests_keep_their_bytes() {
     };
     for (request, bytes) in [
         (
-            SharingRequest::Tenants([None, Some(TENANT)].into()),
+            Request::Tenants([None, Some(TENANT)].into()),
             &[22, 0, 2, 0, 1, 9, 3][..],
         ),
+        (Request::CorrectUse(correction), &[22, 1, 1, 2, 9, 3, 7]),
         (
-            SharingRequest::CorrectUse(correction),
-            &[22, 1, 1, 2, 9, 3, 7],
-        ),
-        (
-            SharingRequest::Pause {
+            Request::Pause {
                 key: KEY,
                 length: Nanos::new(5),
             },
@@ -39,12 +33,12 @@ fn requests_keep_their_bytes() {
         ),
     ] {
         let mut body = Vec::new();
-        request.put(&mut body).unwrap();
+        put_request(&mut body, &request).unwrap();
         assert_eq!(body, bytes);
-        assert!(is_unknown_request(bytes));
-        assert_eq!(SharingRequest::take(&mut &*bytes), Ok(Some(request)));
+        assert_eq!(request.version(), 4);
+        assert_eq!(read_request(&mut &*bytes), Ok(request));
         for length in 2..bytes.len() {
-            SharingRequest::take(&mut &bytes[..length]).unwrap_err();
+            read_request(&mut &bytes[..length]).unwrap_err();
         }
     }
 }
@@ -53,40 +47,6 @@ fn requests_keep_their_bytes() {
 fn a_zero_weight_too_many_tenants_and_trailing_bytes_are_malformed() {
     let too_many = [&[22, 0, 65][..], &[0; 65]].concat();
     for mut bytes in [&[22, 0, 1, 1, 9, 0][..], &too_many, &[22, 2, 1, 2, 5, 0]] {
-        SharingRequest::take(&mut bytes).unwrap_err();
-    }
-}
-
-#[test]
-fn the_report_of_tenants_keeps_its_bytes() {
-    let [policy, limit, key_text, tenant_text] = ["p", "l", "", "t"].map(str::to_owned);
-    let report = TenantReport {
-        shares: vec![TenantShare {
-            key: KEY,
-            tenant: TENANT,
-            millionths: 7,
-        }],
-        names: vec![TenantName {
-            key: KEY,
-            tenant: TENANT,
-            policy,
-            limit,
-            key_text,
-            tenant_text,
-        }],
-    };
-    for (message, bytes) in [
-        (Inspection::ReportTenants, &[23, 0][..]),
-        (
-            Inspection::Tenants(report),
-            &[
-                23, 1, 1, 1, 2, 9, 3, 7, 1, 1, 2, 9, 3, 1, b'p', 1, b'l', 0, 1, b't',
-            ],
-        ),
-    ] {
-        let mut body = Vec::new();
-        message.put(&mut body).unwrap();
-        assert_eq!(body, bytes);
-        assert_eq!(Inspection::read(bytes), Ok(Some(message)));
+        read_request(&mut bytes).unwrap_err();
     }
 }

@@ -1,10 +1,12 @@
-//! Version 3 of the peer protocol: member status, interim responses and zones.
+//! The layout of member status, interim responses and zones.
 
 use tollgate_limit::{Nanos, NodeId, SlotId};
 use tollgate_wire::{
     CodecError, decode_gossip, encode_gossip,
     identity::{Identity, ZoneId},
-    peer::{Absence, Loss, MemberStatus, is_pending, is_unknown_request, put_pending, read_reply},
+    peer::{
+        Absence, Loss, MemberStatus, Request, is_pending, put_pending, read_reply, read_request,
+    },
     replica::{put_exclusive, read_delivery, read_exclusive},
 };
 
@@ -40,17 +42,19 @@ fn bytes(status: &MemberStatus) -> Result<Vec<u8>, CodecError> {
 #[test]
 fn a_status_keeps_its_layout() {
     assert_eq!(hex(&bytes(&status()).unwrap()), hex(&unhex(STATUS)));
-    assert_eq!(MemberStatus::read(&unhex(STATUS)), Ok(Some(status())));
-    assert!(is_unknown_request(&unhex(STATUS)), "older readers skip it");
+    assert_eq!(
+        read_request(&mut &*unhex(STATUS)),
+        Ok(Request::Status(Box::new(status())))
+    );
 }
 
 #[test]
 fn a_truncated_or_padded_status_is_malformed() {
     let body = unhex(STATUS);
     for length in 1..body.len() {
-        assert!(MemberStatus::read(&body[..length]).is_err(), "{length}");
+        assert!(read_request(&mut &body[..length]).is_err(), "{length}");
     }
-    assert!(MemberStatus::read(&[&body[..], &[0]].concat()).is_err());
+    read_request(&mut &*[&body[..], &[0]].concat()).unwrap_err();
 }
 
 #[test]

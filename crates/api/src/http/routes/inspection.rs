@@ -71,11 +71,10 @@ fn restrict(report: &mut TrafficReport, scope: Scope<'_>) {
             restrict(part, scope);
         }
     }
-    if let Some(period) = &mut report.period {
-        period.refused.retain(|it| scope.contains(&it.key.policy));
-        period.remote.retain(|it| scope.contains(&it.policy));
-        period.skipped.retain(|it| scope.contains(&it.policy));
-    }
+    let period = &mut report.period;
+    period.refused.retain(|it| scope.contains(&it.key.policy));
+    period.remote.retain(|it| scope.contains(&it.policy));
+    period.skipped.retain(|it| scope.contains(&it.policy));
 }
 
 /// `GET /v1/cluster/warnings`.

@@ -37,16 +37,16 @@ async fn traffic_is_summed_and_missing_members_are_named() {
 }
 
 #[tokio::test]
-async fn a_member_of_an_older_release_adds_its_recent_refusals_and_no_skipped_share() {
+async fn the_period_has_its_refused_keys_and_its_share_of_skipped_checks() {
     let traffic = Tester::new().get("/v1/cluster/traffic").await.json();
-    assert_eq!(traffic["partial"], json!(["n2"]));
+    assert_eq!(traffic["partial"], json!([]));
     let key = &traffic["refused_keys"][0];
     assert_eq!(
         (&key["refused"], &key["idle_ms"]),
-        (&json!(520), &json!(5_000))
+        (&json!(500), &json!(60_000))
     );
     assert_eq!(key["seen_with"], json!({"customer": "acme"}));
-    let skipped = json!([{"policy": "api", "name": "per-key", "checks": 45, "share": 0.75}]);
+    let skipped = json!([{"policy": "api", "name": "per-key", "checks": 45, "share": 0.6}]);
     assert_eq!(traffic["skipped"], skipped);
 }
 

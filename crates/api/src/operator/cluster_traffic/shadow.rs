@@ -82,7 +82,7 @@ mod tests {
     use crate::operator::cluster_traffic::ClusterTrafficBody;
 
     #[test]
-    fn an_older_member_is_named_and_none_of_its_refusals_is_hidden() {
+    fn a_member_without_a_shadow_report_is_named_and_none_of_its_refusals_is_hidden() {
         let mut report = TrafficReport::default();
         let mut period = PeriodReport::default();
         for (name, refused) in [("trial", 7), ("live", 2)] {
@@ -102,7 +102,7 @@ mod tests {
                 ..RefusedKey::default()
             });
         }
-        report.period = Some(period);
+        report.period = period;
         let gathered = [(NodeId::new("n2").unwrap(), Ok(report))];
         let body = json!(ClusterTrafficBody::new(&gathered, 0, 5_000));
         for (pointer, expected) in [

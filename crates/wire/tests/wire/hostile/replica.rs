@@ -7,10 +7,7 @@ use tollgate_limit::{Body, Series, SlotSet};
 use tollgate_wire::{
     CodecError,
     frame::{HEADER_LENGTH, MAX_PEER_FRAME},
-    peer::{
-        Attribution, Register, Reply, Request, Switches, put_request, put_verdicts, read_reply,
-        read_request,
-    },
+    peer::{Attribution, Reply, put_verdicts, read_reply},
     replica::{
         BATCH_BYTES, Delivery, MAX_BATCH, MAX_WORDS, Order, put_delivery, put_order, read_delivery,
         read_order, size_of,
@@ -228,18 +225,6 @@ fn batch_memory_is_bounded_by_the_input_size() {
 
 #[test]
 fn node_names_are_bounded() {
-    let switches = |length: usize| {
-        let kill = Register {
-            node: "n".repeat(length),
-            ..Register::default()
-        };
-        let mut body = Vec::new();
-        let shadow = Register::default();
-        put_request(&mut body, &Request::Switches(Switches { kill, shadow })).unwrap();
-        read_request(&mut &*body).is_ok()
-    };
-    assert!(switches(64));
-    assert!(!switches(65));
     let put = |node: String| {
         let mut body = Vec::new();
         let attribution = Attribution {
