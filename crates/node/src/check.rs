@@ -1,6 +1,6 @@
 //! Starts a check on its entry node.
 //!
-//! The [`EntryNode`] gives the check an id and a deadline, has the [`Pipeline`] decide it, and records the result for the
+//! The [`EntryNode`] gives the check an id and a deadline, has the [`pipeline`] decide it, and records the result for the
 //! hot-key report and for tracing. Say that a client's check falls under two limits, one per user and one per address:
 //!
 //! 1. `select` turns the client's [`CheckRequest`] into two [`LimitCheck`]s, each with a key, a rule and a cost.
@@ -11,17 +11,15 @@
 //! `check_direct` serves Envoy and Redis clients, which name one counter and so need no
 //! selection. `claim` runs this node's own checks, which keep a client from getting the same refund twice.
 
-mod credit;
 mod deadline;
 mod dispatcher;
 mod fallback;
 mod finish;
 mod forward;
-mod known_usage;
 mod longest_wait;
 mod own_counters;
+mod owner_readings;
 mod pipeline;
-mod probe_waiters;
 mod responses;
 mod retry_loop;
 mod running_check;
@@ -35,29 +33,33 @@ use std::sync::{
 };
 
 use arc_swap::ArcSwap;
-use tollgate_cluster::{Adjustment, SwitchBoard};
+use tollgate_cluster::SwitchBoard;
 use tollgate_limit::{
-    Call, CallerTimeout, Change, CheckError, CheckId, CheckRequest, Cost, Counted, CounterRequest,
-    Decision, DelayCap, DirectCounter, Enforcement, LimitCheck, Mode, Nanos, NowOrLater, Policies,
-    Verdict,
+    Call, CallerTimeout, CheckError, CheckId, CheckRequest, Cost, Counted, Decision, DelayCap,
+    DirectCounter, Enforcement, KeyHash, LimitCheck, Mode, Nanos, NowOrLater, Policies,
 };
 use tollgate_telemetry::{Sample, Traffic};
-use tollgate_wire::identity::BootId;
 
-pub(crate) use self::{
-    credit::Credit, forward::Forwarder, own_counters::empty_verdict, pipeline::Pipeline,
+pub(crate) use self::own_counters::empty_verdict;
+use self::{
+    owner_readings::{Credit, OwnerReadings},
+    running_check::CheckParams,
 };
-use self::{probe_waiters::SharedNegativeCache, running_check::CheckParams};
 use crate::{
-    clock::{Clock as _, TokioClock},
+    adjustments::router::AdjustmentRouter,
+    clock::Clock as _,
+    config::Timeouts,
     fallback_counters::FallbackCounters,
+    gossip::Control,
     operator_state::OperatorState,
+    owner::LocalNode,
+    routes::RouteTable,
     spans::{OpenSpan, Spans},
 };
 
 #[derive(Debug)]
 pub(crate) struct EntryNode {
-    pub(crate) pipeline: Arc<Pipeline>,
+    pub(crate) context: Arc<CheckContext>,
     pub(crate) policies: ArcSwap<Policies>,
     /// The operator's cluster-wide settings. The *kill switch* admits every check without counting it.
     pub(crate) switches: Arc<SwitchBoard>,
@@ -65,12 +67,55 @@ pub(crate) struct EntryNode {
     state: Arc<OperatorState>,
     pub(crate) traffic: Arc<Traffic>,
     spans: Arc<Spans>,
-    clock: TokioClock,
-    /// With `next_number`, it makes the id of a check unique.
-    boot: BootId,
     /// The time from the start of a check to its deadline, unless distance or throttling extends it.
     longest_wait: Nanos,
     next_number: AtomicU64,
+}
+
+/// All that the stages of a check work with. A check that must wait keeps it alive.
+#[derive(Debug)]
+pub(crate) struct CheckContext {
+    local: Arc<LocalNode>,
+    routes: Arc<RouteTable>,
+    control: Control,
+    timeouts: Timeouts,
+    readings: Arc<OwnerReadings>,
+    fallback_counters: Arc<FallbackCounters>,
+    /// Takes the rollbacks of refused checks.
+    router: Arc<AdjustmentRouter>,
+    traffic: Arc<Traffic>,
+}
+
+impl CheckContext {
+    pub(crate) fn new(
+        router: Arc<AdjustmentRouter>,
+        routes: Arc<RouteTable>,
+        timeouts: Timeouts,
+        traffic: Arc<Traffic>,
+    ) -> Self {
+        Self {
+            local: Arc::clone(&router.local),
+            routes,
+            control: router.control.clone(),
+            timeouts,
+            readings: Arc::new(OwnerReadings::new(Arc::clone(
+                &router.local.degradation.lost,
+            ))),
+            fallback_counters: Arc::clone(&router.fallback_counters),
+            router,
+            traffic,
+        }
+    }
+
+    pub(crate) const fn credit(self: &Arc<Self>) -> Credit<'_> {
+        Credit(self)
+    }
+
+    /// Forgets what this node has counted or heard of a key that was reset.
+    pub(crate) fn handle_reset(&self, key: KeyHash) {
+        self.readings.forget_usage(key);
+        self.fallback_counters.reset(key);
+    }
 }
 
 /// A check of one [`DirectCounter`] that no longer borrows the counter's name.
@@ -90,18 +135,15 @@ struct Observers {
 
 impl EntryNode {
     pub(crate) fn new(
-        pipeline: Pipeline,
+        context: CheckContext,
         policies: Arc<Policies>,
         state: Arc<OperatorState>,
         spans: Arc<Spans>,
     ) -> Self {
-        let forwarder = &pipeline.dispatcher.forwarder;
         Self {
-            clock: forwarder.local.clock.clone(),
-            boot: forwarder.local.boot,
-            longest_wait: forwarder.timeouts.longest_wait(),
-            traffic: Arc::clone(&pipeline.finisher.traffic),
-            pipeline: Arc::new(pipeline),
+            longest_wait: context.timeouts.longest_wait(),
+            traffic: Arc::clone(&context.traffic),
+            context: Arc::new(context),
             policies: ArcSwap::new(policies),
             switches: Arc::clone(&state.switches),
             state,
@@ -110,45 +152,12 @@ impl EntryNode {
         }
     }
 
-    /// The refusals by owners that this node repeats without asking.
-    pub(crate) fn negative_cache(&self) -> &SharedNegativeCache {
-        &self.pipeline.cache
+    pub(crate) fn readings(&self) -> &OwnerReadings {
+        &self.context.readings
     }
 
-    pub(crate) fn credit(&self) -> &Arc<Credit> {
-        &self.pipeline.finisher.credit
-    }
-
-    /// The counters that this node charges while a key's owner is unreachable.
-    pub(crate) fn fallback_counters(&self) -> &FallbackCounters {
-        &self.pipeline.fallback_counters
-    }
-
-    /// Applies an adjustment to the usage that this node remembers. Call it before the adjustment is sent.
-    pub(crate) fn remember_adjustment(
-        &self,
-        now: Nanos,
-        Adjustment { request, change }: &Adjustment,
-    ) {
-        let answers = &self.fallback_counters().last_answers;
-        match change {
-            Change::Rollback { .. } | Change::Refund | Change::RefundOf { .. } => {
-                answers.refund(now, request.key, request.cost);
-            }
-            Change::Charge => answers.charge(now, request.key, request.cost),
-            Change::Reset => answers.forget(request.key),
-            Change::Renew { .. } | Change::Failure => {}
-        }
-    }
-
-    /// Remembers a counter's state as its owner has reported it after an adjustment.
-    pub(crate) fn remember_reading(&self, now: Nanos, request: &CounterRequest, verdict: &Verdict) {
-        let answers = &self.fallback_counters().last_answers;
-        let lost = &self.pipeline.local.degradation.lost;
-        match lost.was_lost(now, request.key.slot()) {
-            true => answers.record_partial_verdict(now, request, verdict, Cost::ZERO),
-            false => answers.record_verdict(now, request, verdict),
-        }
+    pub(crate) const fn credit(&self) -> Credit<'_> {
+        self.context.credit()
     }
 
     /// The deadline of a check or an adjustment that starts now.
@@ -159,7 +168,7 @@ impl EntryNode {
 
     #[inline]
     pub(crate) fn deadline_for(&self, now: Nanos, timeout: CallerTimeout) -> Nanos {
-        let activity = &self.pipeline.local.activity;
+        let activity = &self.context.local.activity;
         let extension = match timeout {
             CallerTimeout::Patient => activity.deadline_extension(now),
             CallerTimeout::Short => activity.distance.short_extension(),
@@ -169,7 +178,7 @@ impl EntryNode {
 
     /// A deadline that leaves just enough time to ask an owner that is not throttled.
     pub(crate) fn least_deadline(&self, now: Nanos) -> Nanos {
-        let extension = self.pipeline.local.activity.distance.least_extension();
+        let extension = self.context.local.activity.distance.least_extension();
         self.usual_deadline(now).saturating_add(extension)
     }
 
@@ -228,9 +237,9 @@ impl EntryNode {
             .waiter
             .and_then(|waiter| LimitCheck::take_places(waiter, &mut applied));
         let checked = start_bans(match behind {
-            Some(limit) if !self.switches.is_killed() => {
-                NowOrLater::Now(self.pipeline.refuse_behind_waiters(params, applied, limit))
-            }
+            Some(limit) if !self.switches.is_killed() => NowOrLater::Now(
+                pipeline::refuse_behind_waiters(&self.context, params, applied, limit),
+            ),
             Some(_) | None => self.run(params, applied),
         });
         let sample = match &draw {
@@ -266,14 +275,14 @@ impl EntryNode {
         for claim in &mut applied {
             claim.rule.enforcement = Enforcement::Enforced;
         }
-        Ok(self.pipeline.run(params, applied))
+        Ok(pipeline::run(&self.context, params, applied))
     }
 
     /// Decides one limit for an operator, without charging it.
     pub(crate) fn peek(&self, check: LimitCheck) -> NowOrLater<Decision> {
-        let now = self.clock.now();
+        let now = self.context.local.clock.now();
         let params = self.new_params(now, self.deadline(now), Mode::Peek, Call::Check);
-        self.pipeline.run(params, vec![check])
+        pipeline::run(&self.context, params, vec![check])
     }
 
     /// Assigns the id and hot-key sample of a check on a counter that Envoy or `CL.THROTTLE` addresses directly.
@@ -325,8 +334,8 @@ impl EntryNode {
     #[inline]
     fn run(&self, params: CheckParams, applied: Vec<LimitCheck>) -> NowOrLater<Decision> {
         match self.switches.is_killed() {
-            true => NowOrLater::Now(self.pipeline.bypass(params, applied)),
-            false => self.pipeline.run(params, applied),
+            true => NowOrLater::Now(pipeline::bypass(&self.context, params, applied)),
+            false => pipeline::run(&self.context, params, applied),
         }
     }
 
@@ -361,7 +370,7 @@ impl EntryNode {
 
     fn next_id(&self) -> CheckId {
         CheckId {
-            boot: self.boot.0,
+            boot: self.context.local.boot.0,
             number: self.next_number.fetch_add(1, Ordering::Relaxed),
         }
     }
@@ -369,7 +378,7 @@ impl EntryNode {
     fn notify(&self, observers: Observers, decision: &Decision) {
         if let Some(sample) = observers.sample.filter(|_| !decision.will_be_retried()) {
             self.traffic.hot.record(
-                self.clock.now(),
+                self.context.local.clock.now(),
                 *sample,
                 decision,
                 &self.traffic.closed_keys,

@@ -188,10 +188,7 @@ impl DirectCounters {
     /// These protocols must report that number. A refused cost of 1 shows that none remain, whereas a refused cost of 5
     /// leaves anything from 0 to 4.
     fn forget_inexact_refusal(&self, request: &CounterRequest) {
-        self.entry_node
-            .negative_cache()
-            .refusals
-            .forget_inexact(request);
+        self.entry_node.readings().forget_inexact_refusal(request);
     }
 
     async fn refund(&self, deadline: Nanos, check: DirectCheck, change: Change) -> CounterState {
@@ -200,7 +197,7 @@ impl DirectCounters {
         let mut confirmed = None;
         if has_effect {
             confirmed = self.deliver_refund(deadline, request, change).await;
-            self.entry_node.negative_cache().forget(request.key);
+            self.entry_node.readings().forget_refusal(request.key);
         }
         let mut state = match confirmed {
             Some(verdict) => self.accept_confirmed_state(&request, &verdict),
@@ -226,7 +223,7 @@ impl DirectCounters {
     ) -> Option<Verdict> {
         let now = self.now();
         let refund = Adjustment { request, change };
-        self.entry_node.remember_adjustment(now, &refund);
+        self.entry_node.readings().handle_adjustment(now, &refund);
         // A late refund must not reduce the next window's count.
         let window_left = request.rule.window_left(self.unix_time(now));
         let expires = now.saturating_add(window_left.unwrap_or_else(|| refund.lifetime()));
@@ -246,7 +243,9 @@ impl DirectCounters {
     fn accept_confirmed_state(&self, request: &CounterRequest, verdict: &Verdict) -> CounterState {
         let now = self.now();
         // If the owner fails later, the fallback counter starts from this count.
-        self.entry_node.remember_reading(now, request, verdict);
+        self.entry_node
+            .readings()
+            .handle_reading(now, request, verdict);
         let mut state = CounterState::new(request, verdict, self.unix_time(now));
         let local = &self.adjuster.local;
         let cause = match local.slot_states.holds(request.key.slot()) {

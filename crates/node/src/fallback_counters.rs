@@ -16,7 +16,7 @@
 //! A new counter that started at zero would admit the whole limit a second time. So it starts from the first of these
 //! counts that is available:
 //!
-//! 1. For `LocalFull` and `LocalFair`, a count that this node has in its main store: [`FallbackCounters::start_from`].
+//! 1. For `LocalFull` and `LocalFair`, a count that this node has in its main store.
 //! 2. For `LocalFull` only, what is left of the count in the owner's last answer to this node.
 //!
 //! The counters have a store of their own, so that they are never mistaken for an owner's counts. That store has a
@@ -29,7 +29,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use smallvec::SmallVec;
-use tollgate_cluster::{Adjustment, LastAnswers, Substitute, sabotage::NodeMutant, substitute_for};
+use tollgate_cluster::{Adjustment, Substitute, sabotage::NodeMutant, substitute_for};
 use tollgate_limit::{
     Change, CounterKind, CounterRequest, Fallback, KeyHash, LimitCheck, Mode, Nanos, Rule, Series,
     SlotSet, Verdict,
@@ -43,11 +43,9 @@ pub(crate) const FALLBACK_BOOT: BootId = BootId(0);
 
 const MAX_STORE_BYTES: u64 = 16 * 1024 * 1024;
 
-/// The fallback counters, and the owners' last answers, from which new counters start.
 #[derive(Debug)]
 pub(crate) struct FallbackCounters {
     counters: Store,
-    pub(crate) last_answers: LastAnswers,
     /// Set by the first fallback, so that a healthy node never scans the store.
     in_use: AtomicBool,
 }
@@ -62,17 +60,11 @@ impl FallbackCounters {
                 writer: config.writer.wrapping_add(u64::MAX / 2),
                 ..config
             }),
-            last_answers: LastAnswers::new(),
             in_use: AtomicBool::new(false),
         }
     }
 
-    pub(crate) fn has_last_answer(&self, now: Nanos, key: KeyHash) -> bool {
-        self.last_answers.used(now, key).is_some()
-    }
-
     pub(crate) fn reset(&self, key: KeyHash) {
-        self.last_answers.forget(key);
         self.counters.remove(key);
     }
 
@@ -149,9 +141,16 @@ impl FallbackCounters {
         }
     }
 
-    /// Starts a counter at the `used` units of the main store, unless it has charges. A `LocalFair` counter starts at
-    /// one member's share of them. Call this before [`decide`](Self::decide).
-    pub(crate) fn start_from(&self, now: Nanos, applied: &LimitCheck, used: u64, members: usize) {
+    /// Starts a counter at the units that were `used` at the time `as_of`, unless it has charges or started after that.
+    /// A `LocalFair` counter starts at one member's share of them. Call this before [`decide`](Self::decide).
+    pub(crate) fn start_from(
+        &self,
+        now: Nanos,
+        applied: &LimitCheck,
+        used: u64,
+        as_of: Nanos,
+        members: usize,
+    ) {
         let fallback = applied.limit.fallback();
         // Only `LocalFull` and `LocalFair` give `Decide`, with the rule of their counter.
         if let Substitute::Decide(rule) = substitute_for(&applied.rule, fallback, members) {
@@ -160,21 +159,13 @@ impl FallbackCounters {
             } else {
                 1
             };
-            self.counters
-                .renew_baseline(now, applied.key, &rule, used.div_ceil(parts as u64), now);
-        }
-    }
-
-    /// Starts a `LocalFull` counter from the owner's last answer, unless it has charges or started after that answer.
-    ///
-    /// A peek or a refusal also starts a counter, which no report removes. So a later answer must replace it.
-    fn start_from_last_answer(&self, now: Nanos, request: &CounterRequest) {
-        let Some(answered_at) = self.last_answers.answered_at(request.key) else {
-            return;
-        };
-        if let Some(used) = self.last_answers.used(now, request.key) {
-            self.counters
-                .renew_baseline(now, request.key, &request.rule, used, answered_at);
+            self.counters.renew_baseline(
+                now,
+                applied.key,
+                &rule,
+                used.div_ceil(parts as u64),
+                as_of,
+            );
         }
     }
 
@@ -213,7 +204,14 @@ impl FallbackCounters {
         let mut mode = if is_denied { Mode::Peek } else { mode };
 
         // 2. `LocalFull` and `LocalFair` limits. The store charges all of them or none.
-        let requests = self.prepare_counters(now, limits, &substitutes);
+        let requests = limits
+            .iter()
+            .zip(&substitutes)
+            .filter_map(|(applied, substitute)| match substitute {
+                Substitute::Decide(rule) => Some(with_rule(applied, *rule)),
+                Substitute::Count(..) | Substitute::Fixed(_) => None,
+            });
+        let requests: SmallVec<CounterRequest, 2> = requests.collect();
         let mut local_verdicts = SmallVec::<Verdict, 2>::new();
         if !requests.is_empty() {
             self.in_use.store(true, Ordering::Relaxed);
@@ -247,26 +245,6 @@ impl FallbackCounters {
             verdicts,
             is_charged: mode == Mode::Consume,
         }
-    }
-
-    /// Lists the `LocalFull` and `LocalFair` limits, whose counters decide, and gives new counters their start value.
-    fn prepare_counters(
-        &self,
-        now: Nanos,
-        limits: &[&LimitCheck],
-        substitutes: &[Substitute],
-    ) -> SmallVec<CounterRequest, 2> {
-        let mut requests = SmallVec::new();
-        for (applied, substitute) in limits.iter().zip(substitutes) {
-            if let Substitute::Decide(rule) = substitute {
-                let request = with_rule(applied, *rule);
-                if applied.limit.fallback() == Fallback::LocalFull {
-                    self.start_from_last_answer(now, &request);
-                }
-                requests.push(request);
-            }
-        }
-        requests
     }
 }
 

@@ -36,7 +36,7 @@ pub(crate) use self::check_dedup::Callers;
 use self::stream::{Stream, StreamKind};
 use crate::{
     adjustments::router::AdjustmentRouter,
-    check::Credit,
+    check::CheckContext,
     clock::Clock as _,
     gossip::{ConnectionKind, Introductions},
     operator_state::OperatorState,
@@ -62,7 +62,7 @@ pub(crate) struct PeerServer {
     pub(crate) routes: Arc<RouteTable>,
     /// Weak, because the router keeps gossip running, and a peer's stream can outlive the node.
     pub(crate) router: Weak<AdjustmentRouter>,
-    pub(crate) credit: Weak<Credit>,
+    pub(crate) checks: Weak<CheckContext>,
     pub(crate) operator_state: Arc<OperatorState>,
     pub(crate) statuses: Arc<StatusBoard>,
     /// Passes newly seen nodes and connections to gossip.

@@ -234,8 +234,8 @@ impl Actions {
     /// A reset also fails while a node is restoring saved counters, which would undo it.
     pub async fn reset(&self, key: KeyHash, rule: Rule) -> Result<(), CounterUnreachable> {
         // This node may have its own count for the key, and a cached refusal.
-        self.entry_node.fallback_counters().reset(key);
-        self.entry_node.negative_cache().forget(key);
+        self.entry_node.context.handle_reset(key);
+        self.entry_node.readings().forget_refusal(key);
         let deadline = self.timing(self.clock.now()).deadline;
         let cost = Cost::ZERO;
         let reset = Adjustment {
@@ -248,7 +248,7 @@ impl Actions {
             .deliver_and_read(deadline, Stop::Owner, envelope, None, rule);
         let reading = self.after_credit(reset.request, delivery).await;
         // A refusal that was in flight may have been cached meanwhile.
-        self.entry_node.negative_cache().forget(key);
+        self.entry_node.readings().forget_refusal(key);
         // Otherwise a peer that is cut off later would hold the key to the usage that it remembers.
         for link in self.adjuster.routes.load().links() {
             link.notify_reset(key);
@@ -326,16 +326,14 @@ impl Actions {
         room: Option<BacklogRoom>,
     ) -> Option<CounterReading> {
         let (adjuster, Timing { now, deadline, .. }) = (&self.adjuster, timing);
-        // A refusal that this node has cached may no longer be true.
         self.entry_node
-            .negative_cache()
-            .forget(adjustment.request.key);
-        self.entry_node.remember_adjustment(now, &adjustment);
+            .readings()
+            .handle_adjustment(now, &adjustment);
         let expires = now.saturating_add(adjustment.life_left(timing.min_charge_age));
         if let Some(tenant) = update.tenant.filter(|_| expires > now) {
             self.entry_node
-                .negative_cache()
-                .forget(tenant.part_of(adjustment.request.key));
+                .readings()
+                .forget_refusal(tenant.part_of(adjustment.request.key));
             adjuster
                 .local
                 .correct_use(now, &adjuster.routes.load(), tenant, &adjustment);
@@ -354,10 +352,9 @@ impl Actions {
         );
         let reading = self.after_credit(update.charge, reading).await.ok()?;
         // A later fallback must not start from the count before this change.
-        let (fallback, key) = (self.entry_node.fallback_counters(), adjustment.request.key);
-        if fallback.has_last_answer(now, key) {
-            self.entry_node
-                .remember_reading(self.clock.now(), &update.charge, &reading.verdict);
+        let readings = self.entry_node.readings();
+        if readings.last_usage(now, adjustment.request.key).is_some() {
+            readings.handle_reading(self.clock.now(), &update.charge, &reading.verdict);
         }
         Some(reading)
     }

@@ -47,9 +47,11 @@ pub(crate) fn count_refusals(
             if let Some(refusal) = refusal_of(limit)
                 && let Some(banned) = send_failure(&adjuster, limit, refusal, None, deadline).await
             {
-                // The cached refusal dates from before the ban.
-                entry_node.negative_cache().forget(limit.key);
-                entry_node.remember_reading(adjuster.local.clock.now(), &limit.request(), &banned);
+                entry_node.readings().handle_ban(
+                    adjuster.local.clock.now(),
+                    &limit.request(),
+                    &banned,
+                );
                 // `banned` is the verdict for a cost of one. The check's own cost may wait longer, or never fit.
                 let waits = limit.verdict.retry_after.zip(banned.retry_after);
                 let retry_after = waits.map(|(own, ban)| own.max(ban));
@@ -81,8 +83,9 @@ pub(crate) async fn ban_if_exhausted(
             .flatten();
         let deadline = entry_node.deadline(adjuster.local.clock.now());
         if let Some(banned) = send_failure(&adjuster, &limit, failure, room, deadline).await {
-            entry_node.negative_cache().forget(limit.key);
-            entry_node.remember_reading(adjuster.local.clock.now(), &limit.request(), &banned);
+            entry_node
+                .readings()
+                .handle_ban(adjuster.local.clock.now(), &limit.request(), &banned);
             limit.verdict = banned;
         }
     }

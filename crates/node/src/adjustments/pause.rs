@@ -21,7 +21,7 @@ impl Actions {
         while self.clock.now() < deadline {
             if let Some(verdict) = self.pause_at_owner(deadline, key, length).await {
                 // A cached refusal would state too short a wait.
-                self.entry_node.negative_cache().forget(key);
+                self.entry_node.readings().forget_refusal(key);
                 return Ok(verdict.reset_after);
             }
             tokio::time::sleep(RETRY_INTERVAL).await;

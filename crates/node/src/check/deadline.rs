@@ -12,7 +12,8 @@ use tollgate_limit::{LimitCheck, Nanos};
 use tollgate_wire::peer::Route;
 
 use super::{
-    forward::{Forward, Forwarder},
+    CheckContext,
+    forward::Forward,
     running_check::{CheckParams, CounterRequests},
 };
 use crate::{
@@ -41,27 +42,27 @@ const STANDBY_FLOOR: Duration = Duration::from_millis(28);
 const THROTTLED_FLOOR: Duration = Duration::from_millis(250);
 
 /// How long one request to an owner or a standby waits for its response.
-pub(super) fn attempt_timeout(forwarder: &Forwarder, forward: &Forward, now: Nanos) -> Nanos {
+pub(super) fn attempt_timeout(context: &CheckContext, forward: &Forward, now: Nanos) -> Nanos {
     let budget = forward.params.deadline.saturating_sub(forward.params.now);
     // An overloaded node waits longer for a response, because failovers would multiply its work.
-    let scheduling_delay = forwarder.local.activity.hop_delay();
+    let scheduling_delay = context.local.activity.hop_delay();
     let round_trip = forward.link.round_trip().max(scheduling_delay);
-    let is_throttled = forwarder.local.activity.throttling.extension(now).is_some();
-    forwarder
+    let is_throttled = context.local.activity.throttling.extension(now).is_some();
+    context
         .timeouts
         .for_route(forward.route, round_trip, budget, is_throttled)
 }
 
 /// Extends the deadline of a check that began before this node knew of throttling. Returns whether it did.
 pub(super) fn extend_if_throttled(
-    forwarder: &Forwarder,
+    context: &CheckContext,
     params: &mut CheckParams,
     now: Nanos,
 ) -> bool {
-    forwarder.local.detect_throttling(now, &forwarder.routes);
+    context.local.detect_throttling(now, &context.routes);
     let before = params.deadline;
     if let Some(usual) = params.extendable_deadline.take()
-        && let Some(extension) = forwarder.local.activity.throttling.extension(now)
+        && let Some(extension) = context.local.activity.throttling.extension(now)
     {
         params.deadline = before.max(usual.saturating_add(extension));
     }

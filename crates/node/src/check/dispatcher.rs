@@ -3,8 +3,8 @@
 //! [`CheckPlan`] groups a check's limits by owner, and refers to a limit by its index in the check. A request either
 //! charges or peeks, so an owner gets one for each [`LimitRole`].
 //!
-//! The [`Dispatcher`] sends all remote *groups* at once. A group goes to its owner if that is reachable, and else to
-//! its standby. If neither can decide, the `fallback` setting of each limit does. The [`Forwarder`] handles one group,
+//! [`dispatch`] sends all remote *groups* at once. A group goes to its owner if that is reachable, and else to
+//! its standby. If neither can decide, the `fallback` setting of each limit does. A [`Forward`] is one group,
 //! including its retries.
 
 use std::{future::Future, sync::Arc};
@@ -17,11 +17,12 @@ use tollgate_wire::peer::Route;
 use tracing::error;
 
 use super::{
-    fallback::{FallbackDecider, lacks_majority},
-    finish::Finisher,
-    forward::{Forward, Forwarder},
+    CheckContext,
+    fallback::{self, lacks_majority},
+    finish::finish,
+    forward::Forward,
     own_counters::{Replica, decide_as_standby},
-    probe_waiters::Probe,
+    owner_readings::Probe,
     running_check::{Finality, GroupOutcome, RunningCheck},
 };
 use crate::{
@@ -44,18 +45,10 @@ pub(super) struct CheckPlan<'a> {
 
 /// A peer, and the role of the limits that one request asks it to decide.
 #[derive(Clone, Copy)]
-struct Destination<'a> {
-    /// `None` if the peer has left the cluster.
-    owner: Option<&'a Arc<Link>>,
-    role: LimitRole,
-}
-
-/// The limits of one role that one peer owns.
-pub(super) struct RemoteGroup<'a, 'p> {
+pub(super) struct Destination<'a> {
     /// `None` if the peer has left the cluster.
     pub(super) owner: Option<&'a Arc<Link>>,
     pub(super) role: LimitRole,
-    pub(super) limits: &'p [usize],
 }
 
 impl<'a> CheckPlan<'a> {
@@ -116,16 +109,9 @@ impl<'a> CheckPlan<'a> {
         self.groups.ownerless()
     }
 
-    pub(super) fn remote(&self) -> impl Iterator<Item = RemoteGroup<'a, '_>> {
-        self.groups.remote().iter().map(|group| {
-            let Destination { owner, role } = self.peers[group.owner];
-            let limits = &group.limits;
-            RemoteGroup {
-                owner,
-                role,
-                limits,
-            }
-        })
+    pub(super) fn remote(&self) -> impl Iterator<Item = (Destination<'a>, &[usize])> {
+        let groups = self.groups.remote().iter();
+        groups.map(|group| (self.peers[group.owner], &*group.limits))
     }
 
     /// Keeps the remote limits for which `keep(owner, limit)` holds.
@@ -142,232 +128,195 @@ impl<'a> CheckPlan<'a> {
     }
 }
 
-/// Limits to send to one peer, which `route` addresses as their owner or as their standby.
-struct RoutedGroup<'a> {
-    link: &'a Arc<Link>,
-    route: Route,
-    limits: Indices,
+/// Each group with its first request.
+type SentGroups = SmallVec<(Forward, SentRequest), 1>;
+
+/// Decides the remote limits of `plan`, and finishes the check.
+///
+/// A `probe` means that other checks of the key wait for this one's response. Dropping it wakes them.
+pub(super) fn dispatch(
+    context: &Arc<CheckContext>,
+    routes: &Routes,
+    plan: &CheckPlan<'_>,
+    mut check: RunningCheck,
+    probe: Option<Probe>,
+) -> NowOrLater<Decision> {
+    let now = check.params.now;
+    let routed = route_or_decide(context, routes, plan, &mut check);
+    if check.is_refused() {
+        return NowOrLater::Now(finish(context, now, check));
+    }
+    let sent = send_all(context, &mut check, routed);
+    if sent.is_empty() {
+        return NowOrLater::Now(finish(context, now, check));
+    }
+    // Only another limit's refusal causes a rollback. Without one, it does not matter if the caller drops this future.
+    let may_roll_back = match check.count(LimitRole::Charge) {
+        0 => false,
+        1 => {
+            check.is_refused()
+                || sent
+                    .iter()
+                    .any(|(forward, _)| forward.params.mode != check.params.mode)
+        }
+        _ => true,
+    };
+    if !may_roll_back {
+        return NowOrLater::Later(Box::pin(gather(context, check, sent, probe)));
+    }
+    gather_in_task(context, check, sent, probe)
 }
 
-type RoutedGroups<'a> = SmallVec<RoutedGroup<'a>, 2>;
-
-#[derive(Debug)]
-pub(super) struct Dispatcher {
-    pub(super) forwarder: Forwarder,
-    pub(super) fallback: FallbackDecider,
-    pub(super) finisher: Finisher,
-}
-
-/// A group whose first request has been sent.
-struct SentGroup {
-    limits: Indices,
-    forward: Forward,
-    request: SentRequest,
-}
-
-type SentGroups = SmallVec<SentGroup, 1>;
-
-impl Dispatcher {
-    /// Decides the remote limits of `plan`, and finishes the check.
-    ///
-    /// A `probe` means that other checks of the key wait for this one's response. Dropping it wakes them.
-    pub(super) fn dispatch<'a>(
-        self: &Arc<Self>,
-        routes: &'a Routes,
-        plan: &CheckPlan<'a>,
-        mut check: RunningCheck,
-        probe: Option<Probe>,
-    ) -> NowOrLater<Decision> {
-        let now = check.params.now;
-        let routed = self.route_or_decide(routes, plan, &mut check);
+/// Chooses a peer for each group. Limits that no peer can take are decided on this node.
+fn route_or_decide(
+    context: &CheckContext,
+    routes: &Routes,
+    plan: &CheckPlan<'_>,
+    check: &mut RunningCheck,
+) -> SmallVec<Forward, 2> {
+    let mut routed = SmallVec::<Forward, 2>::new();
+    for (Destination { owner, .. }, limits) in plan.remote() {
         if check.is_refused() {
-            return NowOrLater::Now(self.finisher.finish(now, check));
+            break;
         }
-        let sent = self.send_all(&mut check, routed);
-        if sent.is_empty() {
-            return NowOrLater::Now(self.finisher.finish(now, check));
-        }
-        // Only another limit's refusal causes a rollback. Without one, it does not matter if the caller drops this future.
-        let may_roll_back = match check.count(LimitRole::Charge) {
-            0 => false,
-            1 => {
-                check.is_refused()
-                    || sent
-                        .iter()
-                        .any(|it| it.forward.params.mode != check.params.mode)
+        match owner {
+            Some(link) if link.is_usable() => {
+                routed.push(Forward::new(check, limits, link, Route::Owner));
             }
-            _ => true,
-        };
-        if !may_roll_back {
-            return NowOrLater::Later(Box::pin(self.gather(check, sent, probe)));
-        }
-        self.gather_in_task(check, sent, probe)
-    }
-
-    /// Chooses a peer for each group. Limits that no peer can take are decided on this node.
-    fn route_or_decide<'a>(
-        &self,
-        routes: &'a Routes,
-        plan: &CheckPlan<'a>,
-        check: &mut RunningCheck,
-    ) -> RoutedGroups<'a> {
-        let mut routed = RoutedGroups::new();
-        for group in plan.remote() {
-            if check.is_refused() {
-                break;
+            Some(_) | None => {
+                routed.extend(route_to_standbys(context, routes, check, owner, limits));
             }
-            match group.owner {
-                Some(link) if link.is_usable() => routed.push(RoutedGroup {
-                    link,
-                    route: Route::Owner,
-                    limits: Indices::from(group.limits),
-                }),
-                Some(_) | None => routed.extend(self.route_to_standbys(routes, check, &group)),
-            }
-        }
-        routed
-    }
-
-    /// Fails over from an unreachable owner. Returns the limits whose standby is a peer, and decides the others.
-    fn route_to_standbys<'a>(
-        &self,
-        routes: &'a Routes,
-        check: &mut RunningCheck,
-        group: &RemoteGroup<'_, '_>,
-    ) -> RoutedGroups<'a> {
-        let (local, now) = (&self.forwarder.local, check.params.now);
-        let mut routed = RoutedGroups::new();
-        // A *claim* is an internal check that lets a client use a refund token only once. It must not fail over,
-        // because a slow owner and its standby would each admit one use.
-        if check.params.call == Call::Claim {
-            self.fallback.decide(now, check, group.limits);
-            return routed;
-        }
-        let failed = group.owner.map(|link| link.peer());
-        let (mut here, mut without_standby) = (Indices::new(), Indices::new());
-        for &limit in group.limits {
-            match routes.failover(check.applied[limit].key.slot(), failed) {
-                Target::Local => here.push(limit),
-                Target::Peer(standby) => add_to_standby(&mut routed, standby, limit),
-                Target::Unavailable => without_standby.push(limit),
-            }
-        }
-        if !here.is_empty() {
-            let requests = check.requests(&here);
-            let tenants = check.tenants(&here);
-            let group = check
-                .params_for(&here)
-                .group(&requests, &tenants, Finality::Final);
-            match decide_as_standby(local, now, routes, group, Replica::MayBeCurrent) {
-                GroupOutcome::Undecided => without_standby.append(&mut here),
-                outcome @ (GroupOutcome::Decided { .. } | GroupOutcome::Split(_)) => {
-                    self.fallback.record_or_decide(now, check, &here, outcome);
-                }
-            }
-        }
-        if !without_standby.is_empty() && !check.is_refused() {
-            self.fallback.decide(now, check, &without_standby);
-        }
-        routed
-    }
-
-    /// Sends the first request of each group. A group that cannot be sent falls back.
-    fn send_all(&self, check: &mut RunningCheck, routed: RoutedGroups<'_>) -> SentGroups {
-        // With several groups, each charge is provisional: the refusal of another group would roll it back.
-        let finality = match routed.len() > 1 {
-            true => Finality::Provisional,
-            false => Finality::Final,
-        };
-        let mut sent = SentGroups::new();
-        for group in routed {
-            let params = check.params_for(&group.limits);
-            let forward = Forward {
-                params,
-                link: Arc::clone(group.link),
-                route: group.route,
-                requests: check.requests(&group.limits),
-                tenants: check.tenants(&group.limits),
-                finality,
-            };
-            match self.forwarder.send(params.now, &forward, None) {
-                Some(request) => sent.push(SentGroup {
-                    limits: group.limits,
-                    forward,
-                    request,
-                }),
-                None => self.fallback.decide(params.now, check, &group.limits),
-            }
-        }
-        sent
-    }
-
-    /// Runs [`gather`](Self::gather) in a task, because one limit's refusal must roll back the charges of the others
-    /// even if the caller drops its future.
-    fn gather_in_task(
-        self: &Arc<Self>,
-        mut check: RunningCheck,
-        sent: SentGroups,
-        probe: Option<Probe>,
-    ) -> NowOrLater<Decision> {
-        let groups = sent.iter().map(|group| &group.limits);
-        let sent_limits: Indices = groups.flatten().copied().collect();
-        let task = tokio::spawn(self.gather(check.clone(), sent, probe));
-        let this = Arc::clone(self);
-        NowOrLater::Later(Box::pin(async move {
-            task.await.unwrap_or_else(|error| {
-                error!(%error, "the task of a forwarded check failed");
-                let now = this.forwarder.local.clock.now();
-                this.fallback.decide(now, &mut check, &sent_limits);
-                this.finisher.finish(now, check)
-            })
-        }))
-    }
-
-    /// Waits for all groups, and finishes the check. Not an `async fn`, whose future would hold its arguments twice.
-    fn gather(
-        self: &Arc<Self>,
-        mut check: RunningCheck,
-        mut sent: SentGroups,
-        probe: Option<Probe>,
-    ) -> impl Future<Output = Decision> + use<> {
-        let this = Arc::clone(self);
-        async move {
-            let forwarder = &this.forwarder;
-            let outcomes: SmallVec<GroupOutcome, 1> = match sent.as_mut_slice() {
-                // `join_all` would allocate.
-                [only] => [forwarder
-                    .complete(&mut only.forward, &mut only.request)
-                    .await]
-                .into(),
-                all => {
-                    let all = all
-                        .iter_mut()
-                        .map(|group| forwarder.complete(&mut group.forward, &mut group.request));
-                    join_all(all).await.into()
-                }
-            };
-            // If no node decided, the probe is dropped unanswered, and the key's next check asks again.
-            let is_decided = |it: &GroupOutcome| matches!(it, GroupOutcome::Decided { .. });
-            if let Some(probe) = probe.filter(|_| outcomes.iter().all(is_decided)) {
-                probe.finish();
-            }
-            let now = forwarder.local.clock.now();
-            for (group, outcome) in sent.iter().zip(outcomes) {
-                this.fallback
-                    .record_or_decide(now, &mut check, &group.limits, outcome);
-            }
-            this.finisher.finish(now, check)
         }
     }
+    routed
 }
 
-fn add_to_standby<'a>(routed: &mut RoutedGroups<'a>, standby: &'a Arc<Link>, limit: usize) {
-    match routed.iter_mut().find(|it| Arc::ptr_eq(it.link, standby)) {
-        Some(group) => group.limits.push(limit),
-        None => routed.push(RoutedGroup {
-            link: standby,
-            route: STRAIGHT_TO_STANDBY,
-            limits: Indices::from([limit]),
-        }),
+/// Fails over from an unreachable owner. Returns the limits whose standby is a peer, and decides the others.
+fn route_to_standbys(
+    context: &CheckContext,
+    routes: &Routes,
+    check: &mut RunningCheck,
+    owner: Option<&Arc<Link>>,
+    limits: &[usize],
+) -> SmallVec<Forward, 2> {
+    let (local, now) = (&context.local, check.params.now);
+    // A *claim* is an internal check that lets a client use a refund token only once. It must not fail over,
+    // because a slow owner and its standby would each admit one use.
+    if check.params.call == Call::Claim {
+        fallback::decide(context, now, check, limits);
+        return SmallVec::new();
+    }
+    let failed = owner.map(|link| link.peer());
+    let mut standbys = SmallVec::<(&Arc<Link>, Indices), 2>::new();
+    let (mut here, mut without_standby) = (Indices::new(), Indices::new());
+    for &limit in limits {
+        match routes.failover(check.applied[limit].key.slot(), failed) {
+            Target::Local => here.push(limit),
+            Target::Peer(standby) => match standbys
+                .iter_mut()
+                .find(|(link, _)| Arc::ptr_eq(link, standby))
+            {
+                Some((_, group)) => group.push(limit),
+                None => standbys.push((standby, Indices::from([limit]))),
+            },
+            Target::Unavailable => without_standby.push(limit),
+        }
+    }
+    if !here.is_empty() {
+        let requests = check.requests(&here);
+        let tenants = check.tenants(&here);
+        let group = check
+            .params_for(&here)
+            .group(&requests, &tenants, Finality::Final);
+        match decide_as_standby(local, now, routes, group, Replica::MayBeCurrent) {
+            GroupOutcome::Undecided => without_standby.append(&mut here),
+            outcome @ (GroupOutcome::Decided { .. } | GroupOutcome::Split(_)) => {
+                fallback::record_or_decide(context, now, check, &here, outcome);
+            }
+        }
+    }
+    if !without_standby.is_empty() && !check.is_refused() {
+        fallback::decide(context, now, check, &without_standby);
+    }
+    standbys
+        .iter()
+        .map(|(link, group)| Forward::new(check, group, link, STRAIGHT_TO_STANDBY))
+        .collect()
+}
+
+/// Sends the first request of each group. A group that cannot be sent falls back.
+fn send_all(
+    context: &CheckContext,
+    check: &mut RunningCheck,
+    routed: SmallVec<Forward, 2>,
+) -> SentGroups {
+    // With several groups, each charge is provisional: the refusal of another group would roll it back.
+    let finality = match routed.len() > 1 {
+        true => Finality::Provisional,
+        false => Finality::Final,
+    };
+    let mut sent = SentGroups::new();
+    for mut forward in routed {
+        let now = forward.params.now;
+        forward.finality = finality;
+        match forward.send(context, now, None) {
+            Some(request) => sent.push((forward, request)),
+            None => fallback::decide(context, now, check, &forward.limits),
+        }
+    }
+    sent
+}
+
+/// Runs [`gather`](gather) in a task, because one limit's refusal must roll back the charges of the others
+/// even if the caller drops its future.
+fn gather_in_task(
+    context: &Arc<CheckContext>,
+    mut check: RunningCheck,
+    sent: SentGroups,
+    probe: Option<Probe>,
+) -> NowOrLater<Decision> {
+    let groups = sent.iter().map(|(forward, _)| &forward.limits);
+    let sent_limits: Indices = groups.flatten().copied().collect();
+    let task = tokio::spawn(gather(context, check.clone(), sent, probe));
+    let context = Arc::clone(context);
+    NowOrLater::Later(Box::pin(async move {
+        task.await.unwrap_or_else(|error| {
+            error!(%error, "the task of a forwarded check failed");
+            let now = context.local.clock.now();
+            fallback::decide(&context, now, &mut check, &sent_limits);
+            finish(&context, now, check)
+        })
+    }))
+}
+
+/// Waits for all groups, and finishes the check. Not an `async fn`, whose future would hold its arguments twice.
+fn gather(
+    context: &Arc<CheckContext>,
+    mut check: RunningCheck,
+    mut sent: SentGroups,
+    probe: Option<Probe>,
+) -> impl Future<Output = Decision> + use<> {
+    let context = Arc::clone(context);
+    async move {
+        let outcomes: SmallVec<GroupOutcome, 1> = match sent.as_mut_slice() {
+            // `join_all` would allocate.
+            [(only, request)] => [only.complete(&context, request).await].into(),
+            all => {
+                let all = all
+                    .iter_mut()
+                    .map(|(forward, request)| forward.complete(&context, request));
+                join_all(all).await.into()
+            }
+        };
+        // If no node decided, the probe is dropped unanswered, and the key's next check asks again.
+        let is_decided = |it: &GroupOutcome| matches!(it, GroupOutcome::Decided { .. });
+        if let Some(probe) = probe.filter(|_| outcomes.iter().all(is_decided)) {
+            probe.finish();
+        }
+        let now = context.local.clock.now();
+        for ((group, _), outcome) in sent.iter().zip(outcomes) {
+            fallback::record_or_decide(&context, now, &mut check, &group.limits, outcome);
+        }
+        finish(&context, now, check)
     }
 }

@@ -3,102 +3,103 @@
 //! It applies when neither the key's owner nor its standby can decide, or when the limit has `minority = "fallback"`,
 //! which `fallback = "deny"` implies, and this node has lost the majority of the cluster in the last five minutes.
 
-use std::sync::Arc;
-
 use smallvec::SmallVec;
 use tollgate_cluster::{Cause, ChargeSource};
 use tollgate_limit::{Decider, Fallback, LimitCheck, Nanos};
 
 use super::{
+    CheckContext,
     own_counters::own_verdict,
     running_check::{GroupOutcome, RunningCheck},
 };
-use crate::{fallback_counters::FallbackCounters, owner::LocalNode, routes::RouteTable};
+use crate::owner::LocalNode;
 
-/// Decides limits by their `fallback` settings.
-#[derive(Clone, Debug)]
-pub(super) struct FallbackDecider {
-    pub(super) local: Arc<LocalNode>,
-    pub(super) routes: Arc<RouteTable>,
-    pub(super) counters: Arc<FallbackCounters>,
+/// Records the verdicts of `outcome` in the check, and decides those of `limits` that it leaves undecided.
+pub(super) fn record_or_decide(
+    context: &CheckContext,
+    now: Nanos,
+    check: &mut RunningCheck,
+    limits: &[usize],
+    outcome: GroupOutcome,
+) {
+    match outcome {
+        GroupOutcome::Decided { source, verdicts } => {
+            check.combiner.record_group(source, limits, verdicts);
+        }
+        GroupOutcome::Undecided => decide(context, now, check, limits),
+        GroupOutcome::Split(outcomes) => {
+            for (limit, outcome) in limits.iter().zip(outcomes) {
+                record_or_decide(context, now, check, &[*limit], outcome);
+            }
+        }
+    }
 }
 
-impl FallbackDecider {
-    /// Records the verdicts of `outcome` in the check, and decides those of `limits` that it leaves undecided.
-    pub(super) fn record_or_decide(
-        &self,
-        now: Nanos,
-        check: &mut RunningCheck,
-        limits: &[usize],
-        outcome: GroupOutcome,
-    ) {
-        match outcome {
-            GroupOutcome::Decided { source, verdicts } => {
-                check.combiner.record_group(source, limits, verdicts);
-            }
-            GroupOutcome::Undecided => self.decide(now, check, limits),
-            GroupOutcome::Split(outcomes) => {
-                for (limit, outcome) in limits.iter().zip(outcomes) {
-                    self.record_or_decide(now, check, &[*limit], outcome);
-                }
-            }
+/// Decides the limits with these indices, and records their verdicts in the check.
+pub(super) fn decide(
+    context: &CheckContext,
+    now: Nanos,
+    check: &mut RunningCheck,
+    limits: &[usize],
+) {
+    let (local, counters) = (&context.local, &context.fallback_counters);
+    let active_members = context.routes.load().view.placement.members().len();
+    // A fair fallback divides a limit by the number of members. A minority sees only its own side of the partition,
+    // so it uses the size of the whole cluster.
+    let members = active_members.max(local.degradation.cluster_size_if_minority());
+    let applied: SmallVec<_, 2> = limits.iter().map(|limit| &check.applied[*limit]).collect();
+    // A node that has a key's counts normally decides on them, and does not fall back. The exceptions are a cluster
+    // in which all nodes are stopping, a minority partition, and the checks that waited through a pause of this
+    // process. The fallback then starts from those counts. At other times they may be a former owner's, and so
+    // older than the last answer.
+    let was_stalled = local.stalls.is_late(now) || local.may_be_replaced(now);
+    for applied in &applied {
+        let are_current = active_members == 0 || was_stalled || lacks_majority(local, applied);
+        let are_best_known = applied.limit.fallback() == Fallback::LocalFull
+            && context.readings.last_usage(now, applied.key).is_none();
+        if (are_current || are_best_known)
+            && let Some(known) = local.store.read(now, applied.key, &applied.rule)
+        {
+            counters.start_from(now, applied, known.used, now, members);
         }
     }
-
-    /// Decides the limits with these indices, and records their verdicts in the check.
-    pub(super) fn decide(&self, now: Nanos, check: &mut RunningCheck, limits: &[usize]) {
-        let Self {
-            local, counters, ..
-        } = self;
-        let active_members = self.routes.load().view.placement.members().len();
-        // A fair fallback divides a limit by the number of members. A minority sees only its own side of the partition,
-        // so it uses the size of the whole cluster.
-        let members = active_members.max(local.degradation.cluster_size_if_minority());
-        let applied: SmallVec<_, 2> = limits.iter().map(|limit| &check.applied[*limit]).collect();
-        // A node that has a key's counts normally decides on them, and does not fall back. The exceptions are a cluster
-        // in which all nodes are stopping, a minority partition, and the checks that waited through a pause of this
-        // process. The fallback then starts from those counts. At other times they may be a former owner's, and so
-        // older than the last answer.
-        let was_stalled = local.stalls.is_late(now) || local.may_be_replaced(now);
-        for applied in &applied {
-            let are_current = active_members == 0 || was_stalled || lacks_majority(local, applied);
-            let are_best_known = applied.limit.fallback() == Fallback::LocalFull
-                && !counters.has_last_answer(now, applied.key);
-            if (are_current || are_best_known)
-                && let Some(known) = local.store.read(now, applied.key, &applied.rule)
-            {
-                counters.start_from(now, applied, known.used, members);
-            }
+    // A peek or a refusal also starts a counter, which no report removes. So a later answer must replace it.
+    for applied in applied
+        .iter()
+        .filter(|it| it.limit.fallback() == Fallback::LocalFull)
+    {
+        if let Some((used, answered_at)) = context.readings.last_usage(now, applied.key) {
+            counters.start_from(now, applied, used, answered_at, members);
         }
-        let decided = counters.decide(now, &applied, check.params_for(limits).mode, members);
-        if decided.is_charged {
-            self.schedule_reports(&applied);
-        }
-        for applied in &applied {
-            let cause = match lacks_majority(local, applied) {
-                true => Cause::Minority,
-                false => Cause::Fallback,
-            };
-            local
-                .degradation
-                .count(now, Some(cause), &[applied.request()]);
-        }
-        let degraded = true;
-        let verdicts = decided.verdicts.into_iter();
-        let verdicts = verdicts.map(|it| own_verdict(local, it, Decider::Fallback, degraded));
-        check
-            .combiner
-            .record_group(ChargeSource::Fallback, limits, verdicts);
     }
+    let decided = counters.decide(now, &applied, check.params_for(limits).mode, members);
+    if decided.is_charged {
+        schedule_reports(context, &applied);
+    }
+    for applied in &applied {
+        let cause = match lacks_majority(local, applied) {
+            true => Cause::Minority,
+            false => Cause::Fallback,
+        };
+        local
+            .degradation
+            .count(now, Some(cause), &[applied.request()]);
+    }
+    let degraded = true;
+    let verdicts = decided.verdicts.into_iter();
+    let verdicts = verdicts.map(|it| own_verdict(local, it, Decider::Fallback, degraded));
+    check
+        .combiner
+        .record_group(ChargeSource::Fallback, limits, verdicts);
+}
 
-    /// Notes that the owners of these limits must later be sent the charges.
-    fn schedule_reports(&self, limits: &[&LimitCheck]) {
-        let unreported = &self.local.unreported;
-        for applied in limits {
-            match lacks_majority(&self.local, applied) {
-                true => unreported.record_minority_charge(applied.key.slot()),
-                false => unreported.record_fallback_charge(applied.key.slot()),
-            }
+/// Notes that the owners of these limits must later be sent the charges.
+fn schedule_reports(context: &CheckContext, limits: &[&LimitCheck]) {
+    let unreported = &context.local.unreported;
+    for applied in limits {
+        match lacks_majority(&context.local, applied) {
+            true => unreported.record_minority_charge(applied.key.slot()),
+            false => unreported.record_fallback_charge(applied.key.slot()),
         }
     }
 }

@@ -14,7 +14,9 @@ use tollgate_limit::{Algorithm, Decider, Decision, Mode, Nanos, NowOrLater};
 use tollgate_wire::peer::Route;
 
 use super::{
-    dispatcher::{CheckPlan, Dispatcher},
+    CheckContext,
+    dispatcher::CheckPlan,
+    finish::finish,
     forward::Forward,
     own_counters::{decide_as_owner, exact_verdict},
     running_check::{CheckParams, Finality, GroupOutcome, RunningCheck},
@@ -23,58 +25,56 @@ use crate::{clock::Clock as _, link::SentRequest};
 
 /// Finishes a check that was refused before any request was sent.
 pub(super) fn finish_refused(
-    dispatcher: &Arc<Dispatcher>,
+    context: &Arc<CheckContext>,
     plan: &CheckPlan<'_>,
     mut check: RunningCheck,
 ) -> NowOrLater<Decision> {
     let CheckParams { now, deadline, .. } = check.params;
-    let (forwarder, finisher) = (&dispatcher.forwarder, &dispatcher.finisher);
     let Some((refusing, wait)) = first_wait(&check) else {
-        return NowOrLater::Now(finisher.finish(now, check));
+        return NowOrLater::Now(finish(context, now, check));
     };
-    add_local_refusals(dispatcher, plan, &mut check);
-    let remote = left_out(&check, plan.remote().flat_map(|group| group.limits));
+    add_local_refusals(context, plan, &mut check);
+    let remote = left_out(&check, plan.remote().flat_map(|(_, limits)| limits));
     let cached = |limit: &usize| {
-        forwarder
-            .cache
-            .refusals
+        context
+            .readings
             .refusal(now, &check.refusal_request(*limit))
     };
     let id = peek_id(&check, refusing, &remote);
     let turn = match remote.iter().all(|limit| cached(limit).is_some()) {
         true => PeekTurn::Skip,
-        false => forwarder.cache.peeks.begin(now, deadline, id, wait),
+        false => context.readings.begin_peek(now, deadline, id, wait),
     };
     let peeks = match turn {
         PeekTurn::Skip => {
-            add_cached_refusals(dispatcher, now, &mut check, &remote);
-            return NowOrLater::Now(finisher.finish(now, check));
+            add_cached_refusals(context, now, &mut check, &remote);
+            return NowOrLater::Now(finish(context, now, check));
         }
-        PeekTurn::Peek => Some(send_peeks(dispatcher, plan, &check)),
+        PeekTurn::Peek => Some(send_peeks(context, plan, &check)),
         PeekTurn::Wait => None,
     };
 
     // A task, because the local charges must be rolled back even if the caller drops its future.
-    let (this, unfinished) = (Arc::clone(dispatcher), check.clone());
+    let (this, unfinished) = (Arc::clone(context), check.clone());
     let task = tokio::spawn(async move {
-        let (forwarder, clock) = (&this.forwarder, &this.forwarder.local.clock);
+        let clock = &this.local.clock;
         if let Some(peeks) = peeks {
             for (forward, mut request) in peeks {
                 // The response goes into the cache. A refusal is not worth a retry or a failover.
-                drop(forwarder.receive(&forward, &mut request).await);
+                drop(forward.receive(&this, &mut request).await);
             }
-            forwarder.cache.finish_peek(id);
+            this.readings.finish_peek(id);
         } else {
-            forwarder.cache.await_peek(clock, id, deadline).await;
+            this.readings.await_peek(clock, id, deadline).await;
         }
         let now = clock.now();
         add_cached_refusals(&this, now, &mut check, &remote);
-        this.finisher.finish(now, check)
+        finish(&this, now, check)
     });
-    let this = Arc::clone(dispatcher);
+    let this = Arc::clone(context);
     NowOrLater::Later(Box::pin(async move {
         let finished = task.await;
-        finished.unwrap_or_else(|_shutdown| this.finisher.finish(now, unfinished))
+        finished.unwrap_or_else(|_shutdown| finish(&this, now, unfinished))
     }))
 }
 
@@ -106,14 +106,14 @@ const fn peeking(check: &RunningCheck) -> CheckParams {
     }
 }
 
-fn add_local_refusals(dispatcher: &Dispatcher, plan: &CheckPlan<'_>, check: &mut RunningCheck) {
+fn add_local_refusals(context: &CheckContext, plan: &CheckPlan<'_>, check: &mut RunningCheck) {
     let limits = left_out(check, plan.local().iter());
     if limits.is_empty() {
         return;
     }
     let (requests, tenants) = (check.requests(&limits), check.tenants(&limits));
     let group = peeking(check).group(&requests, &tenants, Finality::Final);
-    let outcome = decide_as_owner(&dispatcher.forwarder.local, check.params.now, group);
+    let outcome = decide_as_owner(&context.local, check.params.now, group);
     if let Some(GroupOutcome::Decided { verdicts, .. }) = outcome {
         for (limit, answer) in limits.into_iter().zip(verdicts) {
             if !answer.verdict.is_allowed() {
@@ -124,21 +124,16 @@ fn add_local_refusals(dispatcher: &Dispatcher, plan: &CheckPlan<'_>, check: &mut
 }
 
 fn add_cached_refusals(
-    dispatcher: &Dispatcher,
+    context: &CheckContext,
     now: Nanos,
     check: &mut RunningCheck,
     limits: &[usize],
 ) {
-    let forwarder = &dispatcher.forwarder;
     for &limit in limits {
-        if let Some(verdict) = forwarder
-            .cache
-            .refusals
-            .refusal(now, &check.refusal_request(limit))
-        {
+        if let Some(verdict) = context.readings.refusal(now, &check.refusal_request(limit)) {
             check.record_uncharged(
                 limit,
-                exact_verdict(&forwarder.local, verdict, Decider::NegativeCache),
+                exact_verdict(&context.local, verdict, Decider::NegativeCache),
             );
         }
     }
@@ -158,26 +153,20 @@ fn peek_id(check: &RunningCheck, refusing: usize, others: &[usize]) -> PeekId {
 
 /// Asks each reachable owner about its limits.
 fn send_peeks(
-    dispatcher: &Dispatcher,
+    context: &CheckContext,
     plan: &CheckPlan<'_>,
     check: &RunningCheck,
 ) -> Vec<(Forward, SentRequest)> {
-    let peeks = plan.remote().filter_map(|group| {
-        let limits = left_out(check, group.limits.iter());
-        let link = group
+    let peeks = plan.remote().filter_map(|(to, limits)| {
+        let limits = left_out(check, limits.iter());
+        let link = to
             .owner
             .filter(|link| link.is_usable() && !limits.is_empty())?;
         let forward = Forward {
             params: peeking(check),
-            link: Arc::clone(link),
-            route: Route::Owner,
-            requests: check.requests(&limits),
-            tenants: check.tenants(&limits),
-            finality: Finality::Final,
+            ..Forward::new(check, &limits, link, Route::Owner)
         };
-        let request = dispatcher
-            .forwarder
-            .send(check.params.now, &forward, None)?;
+        let request = forward.send(context, check.params.now, None)?;
         Some((forward, request))
     });
     peeks.collect()

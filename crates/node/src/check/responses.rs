@@ -81,7 +81,8 @@ impl EntryNode {
             if marked.resolve().await.limits.iter().any(is_repeat) {
                 limit.role = LimitRole::NeedsRoom;
             }
-            let charged = entry_node.charge_alone(entry_node.clock.now(), status, limit);
+            let charged =
+                entry_node.charge_alone(entry_node.context.local.clock.now(), status, limit);
             charged.resolve().await
         }))
     }

@@ -34,8 +34,9 @@ use tollgate_limit::{Call, Mode, Nanos};
 use tollgate_wire::{identity::BootId, peer::Route};
 
 use super::{
+    CheckContext,
     deadline::{attempt_timeout, extend_if_throttled, skips_standby},
-    forward::{Forward, Forwarder, PEER_UNAVAILABLE},
+    forward::{Forward, PEER_UNAVAILABLE},
     own_counters::{Replica, decide_as_owner, decide_as_standby},
     running_check::{CounterRequests, Finality, GroupOutcome},
 };
@@ -47,7 +48,7 @@ use crate::{
 
 /// A forwarded group after its first failure.
 pub(super) struct Retry<'a> {
-    forwarder: &'a Forwarder,
+    context: &'a CheckContext,
     forward: &'a mut Forward,
     /// One flag for each step, which keeps [`next_step`] from choosing that step again.
     steps_taken: StepsTaken,
@@ -75,7 +76,7 @@ enum SplitTo {
 impl<'a> Retry<'a> {
     /// Retries a group whose first request, `number`, has failed.
     pub(super) fn run(
-        forwarder: &'a Forwarder,
+        context: &'a CheckContext,
         forward: &'a mut Forward,
         number: u64,
         failure: Failure,
@@ -85,13 +86,13 @@ impl<'a> Retry<'a> {
             standby: matches!(forward.route, Route::Standby { .. }),
             ..StepsTaken::default()
         };
-        let mut retry = Self::new(forwarder, forward, failure, steps_taken);
+        let mut retry = Self::new(context, forward, failure, steps_taken);
         retry.record_failure(number, failure);
         retry.take_steps(None)
     }
 
     fn new(
-        forwarder: &'a Forwarder,
+        context: &'a CheckContext,
         forward: &'a mut Forward,
         last_failure: Failure,
         mut steps_taken: StepsTaken,
@@ -99,7 +100,7 @@ impl<'a> Retry<'a> {
         // A single limit cannot be split, so that step counts as taken.
         steps_taken.apart = forward.requests.len() == 1;
         Self {
-            forwarder,
+            context,
             forward,
             steps_taken,
             last_failure,
@@ -118,8 +119,8 @@ impl<'a> Retry<'a> {
                 if let Some(outcome) = self.decide_here_if_owner().await {
                     break outcome;
                 }
-                let now = self.forwarder.local.clock.now();
-                let routes = self.forwarder.routes.load_full();
+                let now = self.context.local.clock.now();
+                let routes = self.context.routes.load_full();
                 let outcome = match split_to.take() {
                     None => self.take_next_step(now, &routes).await,
                     Some(SplitTo::Owners) => self.ask_owner_after_split(&routes).await,
@@ -137,13 +138,13 @@ impl<'a> Retry<'a> {
     async fn take_next_step(&mut self, now: Nanos, routes: &Routes) -> Option<GroupOutcome> {
         if self.last_failure == Failure::Timeout
             && self.forward.route == Route::Owner
-            && extend_if_throttled(self.forwarder, &mut self.forward.params, now)
+            && extend_if_throttled(self.context, &mut self.forward.params, now)
         {
             return self.send(Some(self.last_number)).await;
         }
         let time_left = self.forward.params.deadline.saturating_sub(now);
         // A wait for a connection or a member list takes at most half the time left; the rest is for the standby.
-        let max_wait = Duration::from(attempt_timeout(self.forwarder, self.forward, now))
+        let max_wait = Duration::from(attempt_timeout(self.context, self.forward, now))
             .min(Duration::from(time_left) / 2);
         let owner = self.current_decider(routes);
         let newest_owner = match owner {
@@ -180,7 +181,7 @@ impl<'a> Retry<'a> {
             Forward {
                 requests, params, ..
             },
-        ) = (&self.forwarder.local, &*self.forward);
+        ) = (&self.context.local, &*self.forward);
         // A peer may already have admitted this claim. Only that peer can tell this retry from a second use of the
         // token.
         if params.call == Call::Claim && !self.in_doubt.is_empty() {
@@ -204,7 +205,7 @@ impl<'a> Retry<'a> {
     /// The node that can decide all keys of the group now, or `Unavailable` if there is no such node.
     fn current_decider<'r>(&self, routes: &'r Routes) -> Target<'r> {
         let requests = &self.forward.requests;
-        let link = match self.forwarder.local.slot_state(requests) {
+        let link = match self.context.local.slot_state(requests) {
             SlotState::Held | SlotState::Overdue => return Target::Local,
             // This node has just passed all the keys to the node `to`.
             SlotState::HandedOff(to) => requests
@@ -242,9 +243,9 @@ impl<'a> Retry<'a> {
     /// routes. If the routes do not change in time, the next step is the standby.
     async fn pull_members(&mut self, max_wait: Duration) -> Option<GroupOutcome> {
         self.steps_taken.pulled = true;
-        let routes_changed = self.forwarder.routes.changed();
+        let routes_changed = self.context.routes.changed();
         let peer = self.forward.link.peer();
-        self.forwarder.control.fetch_member_list(peer);
+        self.context.control.fetch_member_list(peer);
         drop(timeout(max_wait, routes_changed).await);
         None
     }
@@ -252,7 +253,7 @@ impl<'a> Retry<'a> {
     /// Asks the group's standby. Splits the group if its limits have no standby in common.
     async fn ask_standby(&mut self, now: Nanos, routes: &Routes) -> Option<GroupOutcome> {
         // A claim must not fail over.
-        let (local, params) = (&self.forwarder.local, &self.forward.params);
+        let (local, params) = (&self.context.local, &self.forward.params);
         if params.call == Call::Claim {
             return Some(GroupOutcome::Undecided);
         }
@@ -292,7 +293,7 @@ impl<'a> Retry<'a> {
             true => Replica::Stale,
             false => Replica::MayBeCurrent,
         };
-        let (local, group) = (&self.forwarder.local, self.forward.group());
+        let (local, group) = (&self.context.local, self.forward.group());
         decide_as_standby(local, now, routes, group, replica)
     }
 
@@ -304,6 +305,13 @@ impl<'a> Retry<'a> {
         let requests = self.forward.requests.iter().enumerate();
         let parts = requests.map(|(index, request)| async move {
             let mut part = Forward {
+                limits: self
+                    .forward
+                    .limits
+                    .get(index)
+                    .copied()
+                    .into_iter()
+                    .collect(),
                 link: Arc::clone(&self.forward.link),
                 requests: CounterRequests::from([*request]),
                 tenants: self
@@ -318,7 +326,7 @@ impl<'a> Retry<'a> {
                 ..*self.forward
             };
             let (failure, steps_taken) = (self.last_failure, self.steps_taken);
-            let retry = Retry::new(self.forwarder, &mut part, failure, steps_taken);
+            let retry = Retry::new(self.context, &mut part, failure, steps_taken);
             retry.take_steps(Some(to)).await
         });
         GroupOutcome::Split(join_all(parts).await)
@@ -339,13 +347,13 @@ impl<'a> Retry<'a> {
 
     /// Sends one request and awaits the response. `retry_of` is the number of an earlier request that this one repeats.
     async fn send(&mut self, retry_of: Option<u64>) -> Option<GroupOutcome> {
-        let now = self.forwarder.local.clock.now();
-        let Some(mut sent) = self.forwarder.send(now, self.forward, retry_of) else {
+        let now = self.context.local.clock.now();
+        let Some(mut sent) = self.forward.send(self.context, now, retry_of) else {
             self.last_failure = PEER_UNAVAILABLE;
             return None;
         };
         self.last_number = sent.number;
-        match self.forwarder.receive(self.forward, &mut sent).await {
+        match self.forward.receive(self.context, &mut sent).await {
             Ok(outcome) => Some(outcome),
             Err(failure) => {
                 self.record_failure(sent.number, failure);

@@ -29,7 +29,7 @@ impl EntryNode {
         request: &CheckRequest<'_>,
     ) -> Result<Vec<LimitCheck>, CheckError> {
         let mut selected = Vec::with_capacity(USUAL_LIMITS);
-        let entry = &self.pipeline.local.node;
+        let entry = &self.context.local.node;
         let CheckRequest { cost, call, .. } = *request;
         // Read the switch once. If it changed between two reads, a check could be both charged and blocked.
         let is_shadow = self.switches.is_shadow();
@@ -72,7 +72,12 @@ impl EntryNode {
                     .filter(|_| limit.is_inline() && self.applies_blocks(call));
                 let block = overrides.and_then(|overrides| {
                     let policy = ("", Policy::of_inline_limits());
-                    overrides.block_check(policy, key, self.clock.unix_millis(now), entry)
+                    overrides.block_check(
+                        policy,
+                        key,
+                        self.context.local.clock.unix_millis(now),
+                        entry,
+                    )
                 });
                 if block.is_none() || is_shadow {
                     let selection = limit.apply(key, cost)?;
@@ -126,7 +131,7 @@ impl EntryNode {
         }
         if matches!(error, CheckError::Repeated { .. }) {
             let cause = format!("in policy {policy}, {error}");
-            let problems = &self.pipeline.local.activity.caller_problems;
+            let problems = &self.context.local.activity.caller_problems;
             problems.record(now, CallerProblem::RepeatedValue, None, &cause);
         }
     }
@@ -144,7 +149,7 @@ impl EntryNode {
             return query.select_without_overrides(selected);
         };
         let (policy, attributes) = ((query.name, query.policy), query.attributes);
-        let unix_ms = self.clock.unix_millis(now);
+        let unix_ms = self.context.local.clock.unix_millis(now);
         let block = match self.applies_blocks(query.call) {
             true => overrides.block_check(policy, attributes, unix_ms, query.entry),
             false => None,

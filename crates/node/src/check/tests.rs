@@ -11,7 +11,10 @@ use tollgate_limit::{
 use tollgate_wire::peer::Route;
 
 use super::{
+    fallback,
+    finish::finish,
     forward::Forward,
+    pipeline,
     running_check::{CheckParams, CounterRequests, Finality, GroupOutcome, RunningCheck},
 };
 use crate::node::tests::cluster::{Cluster, key_of, limit};
@@ -20,7 +23,7 @@ use crate::node::tests::cluster::{Cluster, key_of, limit};
 async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
     let cluster = Cluster::start(2, vec![limit("user", 1, Fallback::Deny)]).await;
     let node = &cluster.nodes[0];
-    let forwarder = &node.entry_node.pipeline.dispatcher.forwarder;
+    let context = &node.entry_node.context;
     let policies = node.policies();
     let limit = &policies.policy("default").unwrap().limits()[0];
     for (number, finality) in [(1_u16, Finality::Final), (1_000, Finality::Provisional)] {
@@ -32,6 +35,7 @@ async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
         };
         let (now, number) = (node.now(), u64::from(number));
         let mut forward = Forward {
+            limits: [0].into(),
             tenants: tollgate_limit::Tenants::new(),
             params: params(now, Mode::Consume),
             link: Arc::clone(node.routes.load().links().next().unwrap()),
@@ -44,8 +48,8 @@ async fn a_partial_charge_is_provisional_when_its_retry_lands_locally() {
             requests: CounterRequests::from([request]),
             finality,
         };
-        let mut sent = forwarder.send(now, &forward, None).unwrap();
-        let outcome = forwarder.complete(&mut forward, &mut sent).await;
+        let mut sent = forward.send(context, now, None).unwrap();
+        let outcome = forward.complete(context, &mut sent).await;
         assert!(
             matches!(outcome, GroupOutcome::Decided { source, .. } if source == ChargeSource::Store)
         );
@@ -97,7 +101,7 @@ async fn the_fast_path_decides_as_the_stages_do() {
     let limits = sizes.map(|(name, size)| limit(name, size, Fallback::Deny));
     let cluster = Cluster::start(1, limits.into()).await;
     let node = &cluster.nodes[0];
-    let (pipeline, now) = (&node.entry_node.pipeline, node.now());
+    let (context, now) = (&node.entry_node.context, node.now());
     let cases: [&[_]; 7] = [
         &[("small", Charge, Enforced)],
         &[("small", NeedsRoom, Enforced)],
@@ -124,8 +128,10 @@ async fn the_fast_path_decides_as_the_stages_do() {
         for mode in [Mode::Peek, Mode::Consume].repeat(5) {
             let params = params(now, mode);
             let mut fast = applied("a");
-            assert!(pipeline.fast_path(&params, &mut fast));
-            let mut staged = pipeline.run_stages(params, applied("b")).resolve().await;
+            assert!(pipeline::fast_path(context, &params, &mut fast));
+            let mut staged = pipeline::run_stages(context, params, applied("b"))
+                .resolve()
+                .await;
             for (staged, fast) in staged.limits.iter_mut().zip(&fast) {
                 staged.key = fast.key;
             }
@@ -137,7 +143,7 @@ async fn the_fast_path_decides_as_the_stages_do() {
 /// Decides a check of the first node by its fallback, and returns the verdict.
 fn fall_back(cluster: &Cluster, user: &str, mode: Mode) -> Verdict {
     let (node, limit) = (&cluster.nodes[0], cluster.limit(0, "user"));
-    let dispatcher = &node.entry_node.pipeline.dispatcher;
+    let context = &node.entry_node.context;
     let selection = CounterRequest {
         key: key_of(&limit, "user", user),
         rule: *limit.representative_rule().unwrap(),
@@ -146,8 +152,8 @@ fn fall_back(cluster: &Cluster, user: &str, mode: Mode) -> Verdict {
     let applied = LimitCheck::new(&limit, selection, &node.config().node);
     let now = node.now();
     let mut check = RunningCheck::new(params(now, mode), vec![applied]);
-    dispatcher.fallback.decide(now, &mut check, &[0]);
-    dispatcher.finisher.finish(now, check).limits[0].verdict
+    fallback::decide(context, now, &mut check, &[0]);
+    finish(context, now, check).limits[0].verdict
 }
 
 #[tokio::test]

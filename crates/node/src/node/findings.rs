@@ -62,7 +62,7 @@ impl Node {
     }
 
     fn full_credit_accounts(&self) -> Option<Finding> {
-        (self.entry_node.credit().accounts.count() >= MAX_CREDIT_ACCOUNTS).then(|| {
+        self.entry_node.credit().is_full().then(|| {
             WarningKind::NoCredit.finding(format!(
                 "all {MAX_CREDIT_ACCOUNTS} credit accounts are in use on {MEMBERS}, so checks of further \
                  keys wait for their owners; set tolerance only on limits with fewer keys"

@@ -161,10 +161,7 @@ impl Maintenance {
         if is_cache_sweep_due {
             self.next_cache_sweep = now.saturating_add(CACHE_SWEEP_INTERVAL);
             node.server.callers.sweep(now);
-            node.fallback.last_answers.sweep(now);
-            node.entry_node.pipeline.cache.refusals.sweep(now);
-            node.entry_node.pipeline.cache.peeks.sweep(now);
-            node.entry_node.credit().accounts.sweep(now);
+            node.entry_node.readings().sweep(now);
         }
     }
 

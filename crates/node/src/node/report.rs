@@ -144,7 +144,7 @@ impl Node {
             store: self.store_stats(),
             receipts: self.local.store.receipt_memory(),
             fallback_keys: self.fallback.keys(),
-            cached_refusals: self.entry_node.pipeline.cache.refusals.len(),
+            cached_refusals: self.entry_node.readings().cached_refusals(),
             lost_adjustments,
             degraded_decisions: self.local.degradation.totals().collect(),
         }

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     adjustments::{Actions, Adjuster, router::AdjustmentRouter},
-    check::{Credit, EntryNode, Forwarder, Pipeline},
+    check::{CheckContext, EntryNode},
     clock::{Clock as _, TokioClock},
     config::{ControlHost, NodeConfig, Surroundings},
     credentials::Credentials,
@@ -291,7 +291,7 @@ impl SharedState {
     ) -> PeerServer {
         PeerServer {
             router: Arc::downgrade(&adjuster.router),
-            credit: Arc::downgrade(entry_node.credit()),
+            checks: Arc::downgrade(&entry_node.context),
             statuses: Arc::clone(&self.statuses),
             introductions: self.control.introductions(),
             local: Arc::clone(&self.local),
@@ -339,19 +339,14 @@ impl SharedState {
         policies: Arc<Policies>,
         adjuster: &Adjuster,
     ) -> EntryNode {
-        let credit = Credit::new(&self.local, &self.routes, &adjuster.backlog, &self.fallback);
-        let forwarder = Forwarder {
-            local: Arc::clone(&self.local),
-            routes: Arc::clone(&self.routes),
-            control: self.control.clone(),
-            timeouts: config.timeouts,
-            cache: Arc::clone(&credit.cache),
-            credit: Arc::new(credit),
-            fallback_counters: Arc::clone(&self.fallback),
-        };
         let router = Arc::clone(&adjuster.router);
         EntryNode::new(
-            Pipeline::new(forwarder, router, Arc::clone(&self.traffic)),
+            CheckContext::new(
+                router,
+                Arc::clone(&self.routes),
+                config.timeouts,
+                Arc::clone(&self.traffic),
+            ),
             policies,
             Arc::clone(&self.operator_state),
             Arc::clone(&self.spans),

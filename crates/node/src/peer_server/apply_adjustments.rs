@@ -92,11 +92,7 @@ fn adopter_of(server: &PeerServer, adjustment: &Adjustment) -> Option<Arc<Adjust
         .router
         .upgrade()
         .filter(|_| adjustment.suits_any_owner())?;
-    let credit = server.credit.upgrade()?;
-    let has_credit = credit.accounts.has_undelivered(key);
-    if has_credit {
-        credit.charge(key);
-    }
+    let has_credit = server.checks.upgrade()?.credit().flush(key);
     let has_fallback =
         router.fallback_counters.is_in_use() && server.local.unreported.includes(key.slot());
     (has_credit || has_fallback).then_some(router)

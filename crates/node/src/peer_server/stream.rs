@@ -214,8 +214,8 @@ impl Stream {
             Request::CorrectUse(correction) => server.local.store.correct_use(now, &correction),
             Request::Pause { key, length } => write_reply(out, id, &pause(batch, key, length))?,
             Request::Reset(key) => {
-                if let Some(router) = server.router.upgrade() {
-                    router.fallback_counters.reset(key);
+                if let Some(checks) = server.checks.upgrade() {
+                    checks.handle_reset(key);
                 }
             }
             Request::Throttled => server.local.activity.throttling.handle_throttled(now),

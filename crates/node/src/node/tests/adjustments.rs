@@ -279,12 +279,7 @@ async fn receipt_claims_are_not_tallied_or_cached() {
     let limit = policies.policy("default").unwrap().limit("user").unwrap();
     assert_eq!(limit.tally().allowed(DecidedBy::Owner), 30);
     assert_eq!(
-        entry
-            .entry_node
-            .pipeline
-            .fallback_counters
-            .last_answers
-            .len(),
+        entry.entry_node.readings().remembered_keys(),
         1,
         "that of the user"
     );

@@ -1,6 +1,6 @@
 //! Admits the remote limits that have a `tolerance` on credit, and charges their owners in batches.
 //!
-//! [`CreditAccounts`] holds the rule. A batch is an ordinary adjustment, followed on the same stream by a peek whose
+//! [`CreditAccounts`](tollgate_cluster::CreditAccounts) holds the rule. A batch is an ordinary adjustment, followed on the same stream by a peek whose
 //! verdict renews the credit. Unlike a read of the counter, a peek says whether the owner is degraded.
 
 use std::{
@@ -14,8 +14,8 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::sleep_until;
 use tollgate_cluster::{
-    ADJUSTMENT_WINDOW, Adjustment, AdjustmentEnvelope, ChargeDue, ChargeSource, CreditAccounts,
-    CreditTerms, LimitVerdict, OwnerResponse,
+    ADJUSTMENT_WINDOW, Adjustment, AdjustmentEnvelope, ChargeDue, ChargeSource, CreditTerms,
+    LimitVerdict, MAX_CREDIT_ACCOUNTS, OwnerResponse,
 };
 use tollgate_limit::{
     Algorithm, Change, Cost, CounterRequest, DecidedBy, Decider, KeyHash, LimitCheck, Mode, Nanos,
@@ -23,17 +23,16 @@ use tollgate_limit::{
 };
 use tollgate_wire::peer::Route;
 
-use super::{
-    dispatcher::CheckPlan, own_counters::exact_verdict, probe_waiters::SharedNegativeCache,
-    running_check::RunningCheck,
-};
 use crate::{
-    adjustments::backlog::{AdjustmentBacklog, BacklogRoom, RoutedAdjustment, Stop},
+    adjustments::backlog::{BacklogRoom, RoutedAdjustment, Stop},
+    check::{
+        CheckContext, dispatcher::CheckPlan, own_counters::exact_verdict,
+        running_check::RunningCheck,
+    },
     clock::Clock as _,
-    fallback_counters::{FALLBACK_BOOT, FallbackCounters},
+    fallback_counters::FALLBACK_BOOT,
     link::{AdjustmentRejected, Link, PeerCheck, RequestGroup, Response, SentRequest},
-    owner::LocalNode,
-    routes::{RouteTable, Routes, Target},
+    routes::{Routes, Target},
 };
 
 /// The longest that an account collects units before it sends them.
@@ -43,14 +42,13 @@ const COALESCING: Nanos = Nanos::from_millis(10);
 /// No check waits for a reading, so it may take much longer than a check's deadline.
 const READING_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 
-#[derive(Debug)]
-pub(crate) struct Credit {
-    pub(crate) accounts: CreditAccounts,
-    local: Arc<LocalNode>,
-    routes: Arc<RouteTable>,
-    backlog: Arc<AdjustmentBacklog>,
-    pub(crate) cache: Arc<SharedNegativeCache>,
-    fallback_counters: Arc<FallbackCounters>,
+/// The credit of one entry node.
+#[derive(Clone, Copy)]
+pub(crate) struct Credit<'a>(pub(in crate::check) &'a Arc<CheckContext>);
+
+/// When the accounts send what they owe.
+#[derive(Debug, Default)]
+pub(super) struct Batches {
     schedule: Mutex<Schedule>,
     is_stopping: AtomicBool,
 }
@@ -69,29 +67,11 @@ struct PendingReading {
     request: SentRequest,
 }
 
-impl Credit {
-    pub(crate) fn new(
-        local: &Arc<LocalNode>,
-        routes: &Arc<RouteTable>,
-        backlog: &Arc<AdjustmentBacklog>,
-        fallback_counters: &Arc<FallbackCounters>,
-    ) -> Self {
-        Self {
-            accounts: CreditAccounts::default(),
-            local: Arc::clone(local),
-            routes: Arc::clone(routes),
-            backlog: Arc::clone(backlog),
-            cache: Arc::default(),
-            fallback_counters: Arc::clone(fallback_counters),
-            schedule: Mutex::default(),
-            is_stopping: AtomicBool::new(false),
-        }
-    }
-
+impl Credit<'_> {
     /// The pipeline's stage. Removes the limits that it admits from `plan`.
     #[inline]
-    pub(super) fn decide(
-        self: &Arc<Self>,
+    pub(in crate::check) fn decide(
+        self,
         routes: &Routes,
         check: &mut RunningCheck,
         plan: &mut CheckPlan<'_>,
@@ -106,7 +86,7 @@ impl Credit {
         let is_eligible = check.params.may_use_credit
             && check.params.mode == Mode::Consume
             && routes.view.own.is_some()
-            && !self.is_stopping.load(Ordering::Relaxed)
+            && !self.0.readings.batches.is_stopping.load(Ordering::Relaxed)
             && !check.applied.iter().any(|it| it.limit.is_concurrency());
         plan.retain_remote(|owner, limit| {
             let (now, applied) = (check.params.now, &check.applied[limit]);
@@ -124,7 +104,7 @@ impl Credit {
     }
 
     fn hold(
-        &self,
+        self,
         now: Nanos,
         routes: &Routes,
         owner: &Link,
@@ -138,47 +118,66 @@ impl Credit {
         let request = applied.request();
         if !owner.is_usable()
             || self.is_congested(Some(owner))
-            || self.local.degradation.cause(now, &request).is_some()
+            || self.0.local.degradation.cause(now, &request).is_some()
         {
             return None;
         }
-        let mut verdict = self.accounts.hold(now, &request, &terms)?;
+        let mut verdict = self.0.readings.credit.hold(now, &request, &terms)?;
         estimate_times(
             &mut verdict,
             &request,
-            self.local.clock.unix_origin().saturating_add(now),
+            self.0.local.clock.unix_origin().saturating_add(now),
         );
         Some(LimitVerdict {
             // No process can locate this charge, so a refund must subtract its cost at the owner.
             boot: FALLBACK_BOOT.0,
-            ..exact_verdict(&self.local, verdict, Decider::Credit)
+            ..exact_verdict(&self.0.local, verdict, Decider::Credit)
         })
     }
 
     /// Batches leave half of each queue to refunds and rollbacks.
-    fn is_congested(&self, owner: Option<&Link>) -> bool {
-        self.backlog.is_half_full()
+    fn is_congested(self, owner: Option<&Link>) -> bool {
+        self.0.local.backlog.is_half_full()
             || owner.is_some_and(|it| it.pending_adjustments() >= ADJUSTMENT_WINDOW / 2)
     }
 
     /// Owes the cost of a check that all its limits have admitted.
-    pub(super) fn commit(self: &Arc<Self>, now: Nanos, key: KeyHash, cost: Cost) {
-        match self.accounts.commit(key, cost) {
+    pub(in crate::check) fn commit(self, now: Nanos, key: KeyHash, cost: Cost) {
+        match self.0.readings.credit.commit(key, cost) {
             Some(ChargeDue::Now) => self.charge(key),
             Some(ChargeDue::Later) => self.schedule(now, key),
             None => {}
         }
     }
 
-    fn schedule(self: &Arc<Self>, now: Nanos, key: KeyHash) {
-        let mut schedule = self.schedule.lock();
+    /// Gives back the cost of a check that another limit has refused.
+    pub(in crate::check) fn release(self, key: KeyHash, cost: Cost) {
+        self.0.readings.credit.release(key, cost);
+    }
+
+    /// Sends what a key owes, and returns whether the owner may still lack some of its charges.
+    pub(crate) fn flush(self, key: KeyHash) -> bool {
+        let is_undelivered = self.0.readings.credit.has_undelivered(key);
+        if is_undelivered {
+            self.charge(key);
+        }
+        is_undelivered
+    }
+
+    pub(crate) fn is_full(self) -> bool {
+        self.0.readings.credit.count() >= MAX_CREDIT_ACCOUNTS
+    }
+
+    fn schedule(self, now: Nanos, key: KeyHash) {
+        let mut schedule = self.0.readings.batches.schedule.lock();
         schedule
             .due
             .push_back((now.saturating_add(BATCH_DELAY), key));
         if !std::mem::replace(&mut schedule.has_task, true) {
-            let charging = Self::run_schedule(Arc::downgrade(self));
+            let charging = run_schedule(Arc::downgrade(self.0));
             tokio::spawn(
-                self.local
+                self.0
+                    .local
                     .activity
                     .tasks
                     .watch_for_panic("credit", charging),
@@ -186,24 +185,8 @@ impl Credit {
         }
     }
 
-    /// Sends batches when they are due, until none is left.
-    async fn run_schedule(credit: Weak<Self>) {
-        while let Some(credit) = credit.upgrade() {
-            let clock = &credit.local.clock;
-            credit.charge_due(clock.now().saturating_add(COALESCING));
-            let next = {
-                let mut schedule = credit.schedule.lock();
-                schedule.has_task = !schedule.due.is_empty();
-                schedule.due.front().map(|(at, _)| clock.instant(*at))
-            };
-            drop(credit);
-            let Some(next) = next else { return };
-            sleep_until(next).await;
-        }
-    }
-
-    fn charge_due(self: &Arc<Self>, until: Nanos) {
-        let mut schedule = self.schedule.lock();
+    fn charge_due(self, until: Nanos) {
+        let mut schedule = self.0.readings.batches.schedule.lock();
         let count = schedule
             .due
             .iter()
@@ -212,67 +195,71 @@ impl Credit {
         let keys: Vec<_> = schedule.due.drain(..count).collect();
         drop(schedule);
         for (_, key) in keys {
-            self.accounts.set_scheduled(key, false);
+            self.0.readings.credit.set_scheduled(key, false);
             self.charge(key);
         }
     }
 
     /// Sends what is owed, and gives no further credit.
-    pub(crate) fn stop(self: &Arc<Self>) {
-        self.is_stopping.store(true, Ordering::Relaxed);
+    pub(crate) fn stop(self) {
+        self.0
+            .readings
+            .batches
+            .is_stopping
+            .store(true, Ordering::Relaxed);
         self.charge_due(Nanos::MAX);
     }
 
-    pub(crate) fn has_scheduled_charges(&self) -> bool {
-        self.schedule.lock().has_task
+    pub(crate) fn has_scheduled_charges(self) -> bool {
+        self.0.readings.batches.schedule.lock().has_task
     }
 
     /// Sends what a key owes, if anything. A request that the caller sends to the owner next arrives after it.
-    pub(crate) fn charge(self: &Arc<Self>, key: KeyHash) {
-        if !self.accounts.owes(key) {
+    fn charge(self, key: KeyHash) {
+        if !self.0.readings.credit.owes(key) {
             return;
         }
-        let (sent_at, routes) = (self.local.clock.now(), self.routes.load());
-        let owner = match self.local.target(&routes, key.slot()) {
+        let (sent_at, routes) = (self.0.local.clock.now(), self.0.routes.load());
+        let owner = match self.0.local.target(&routes, key.slot()) {
             Target::Peer(link) => Some(link),
             Target::Local | Target::Unavailable => None,
         };
         let has_room = !self.is_congested(owner.map(Arc::as_ref));
-        let Some(mut room) = has_room.then(|| self.backlog.reserve(1)).flatten() else {
-            if self.accounts.set_scheduled(key, true) {
+        let Some(mut room) = has_room.then(|| self.0.local.backlog.reserve(1)).flatten() else {
+            if self.0.readings.credit.set_scheduled(key, true) {
                 self.schedule(sent_at, key);
             }
             return;
         };
-        let Some(charge) = self.accounts.poll_charge(key) else {
+        let Some(charge) = self.0.readings.credit.poll_charge(key) else {
             return;
         };
         let delivered = room.freed();
         let sent = self.send(sent_at, owner, charge, room);
-        let visible_after = self.local.clock.now();
+        let visible_after = self.0.local.clock.now();
         let reading = sent.and_then(|it| PendingReading::request(sent_at, it, &charge));
         // A weak reference, because the delivery can outlast the node.
-        let credit = Arc::downgrade(self);
+        let context = Arc::downgrade(self.0);
         tokio::spawn(async move {
             let response = match reading {
                 Some(reading) => reading.receive(sent_at).await,
                 None => None,
             };
             delivered.await;
-            if let Some(credit) = credit.upgrade() {
-                credit.handle_delivered(&charge, visible_after, response);
+            if let Some(context) = context.upgrade() {
+                Credit(&context).handle_delivered(&charge, visible_after, response);
             }
         });
     }
 
     /// Queues a charge on the link to its owner and returns its sequence number, or else puts it into the backlog.
-    fn send<'a>(
-        &self,
+    fn send(
+        self,
         now: Nanos,
-        owner: Option<&'a Arc<Link>>,
+        owner: Option<&Arc<Link>>,
         request: CounterRequest,
         room: BacklogRoom,
-    ) -> Option<(&'a Arc<Link>, u64)> {
+    ) -> Option<(&Arc<Link>, u64)> {
         let change = Change::Charge;
         let charge = Adjustment { request, change };
         let expires = now.saturating_add(charge.lifetime());
@@ -284,7 +271,7 @@ impl Credit {
             },
             None => room,
         };
-        self.backlog.put(
+        self.0.local.backlog.put(
             Some(room),
             RoutedAdjustment::new(now, Stop::Owner, envelope),
         );
@@ -292,83 +279,70 @@ impl Credit {
     }
 
     fn handle_delivered(
-        &self,
+        self,
         charge: &CounterRequest,
         visible_after: Nanos,
         response: Option<(OwnerResponse, bool)>,
     ) {
         let Some((response, is_provisional)) = response else {
-            let now = self.local.clock.now();
+            let now = self.0.local.clock.now();
             let unread = OwnerResponse {
                 sent_at: now,
                 received_at: now,
                 verdict: None,
             };
-            return self.accounts.handle_charged(charge, now, &unread);
+            return self.0.readings.credit.handle_charged(charge, now, &unread);
         };
-        self.accounts
+        self.0
+            .readings
+            .credit
             .handle_charged(charge, visible_after, &response);
-        self.cache_excess(&one_unit_of(charge), &response, is_provisional);
+        self.0
+            .readings
+            .cache_excess(&one_unit_of(charge), &response, is_provisional);
         if let Some(verdict) = response.verdict {
-            self.fallback_counters.last_answers.record_verdict(
-                response.received_at,
-                charge,
-                &verdict,
-            );
-        }
-    }
-
-    /// Takes the response to a forwarded check as a reading.
-    #[inline]
-    pub(super) fn handle_forwarded(
-        &self,
-        request: &CounterRequest,
-        response: &OwnerResponse,
-        is_provisional: bool,
-    ) {
-        if self.accounts.handle_forwarded(request, response) {
-            self.cache_excess(request, response, is_provisional);
+            self.0
+                .readings
+                .usage
+                .record_verdict(response.received_at, charge, &verdict);
         }
     }
 
     /// Runs an adjustment, after the charges that it must not overtake. `verdict_of` gives the counter's new state.
     pub(crate) async fn around_adjustment<T>(
-        self: &Arc<Self>,
+        self,
         request: CounterRequest,
         adjustment: impl Future<Output = T>,
         verdict_of: fn(&T) -> Option<Verdict>,
     ) -> T {
         self.charge(request.key);
-        let sent_at = self.local.clock.now();
+        let sent_at = self.0.local.clock.now();
         let result = adjustment.await;
         let response = OwnerResponse {
             sent_at,
-            received_at: self.local.clock.now(),
+            received_at: self.0.local.clock.now(),
             verdict: verdict_of(&result),
         };
-        if self.accounts.handle_adjusted(&request, &response) {
-            self.cache.forget(request.key);
+        if self.0.readings.credit.handle_adjusted(&request, &response) {
+            self.0.readings.forget_refusal(request.key);
         }
         result
     }
+}
 
-    /// Caches the refusal of a key that is beyond its capacity. The entry's lifetime counts from the response, as the
-    /// suspension of credit does. Otherwise the checks of one round trip between the two would wait for the owner.
-    fn cache_excess(
-        &self,
-        request: &CounterRequest,
-        response: &OwnerResponse,
-        is_provisional: bool,
-    ) {
-        if let Some(verdict) = response
-            .verdict
-            .filter(|it| it.used > request.rule.capacity())
-        {
-            let at = response.received_at;
-            self.cache
-                .refusals
-                .handle_answers(at, at, (&[*request], &[verdict]), is_provisional);
-        }
+/// Sends batches when they are due, until none is left.
+async fn run_schedule(context: Weak<CheckContext>) {
+    while let Some(context) = context.upgrade() {
+        let clock = &context.local.clock;
+        Credit(&context).charge_due(clock.now().saturating_add(COALESCING));
+        let next = {
+            let mut schedule = context.readings.batches.schedule.lock();
+            schedule.has_task = !schedule.due.is_empty();
+            schedule.due.front().map(|(at, _)| clock.instant(*at))
+        };
+        drop(context);
+        let Some(next) = next else { return };
+        sleep_until(next).await;
     }
 }
 
