@@ -273,7 +273,7 @@ impl FakeLimiter {
             decider: match decided_by {
                 DecidedBy::Owner => Decider::Owner,
                 DecidedBy::Standby => Decider::Standby,
-                DecidedBy::Cached => Decider::NegativeCache,
+                DecidedBy::Cached => Decider::Remembered,
                 DecidedBy::Fallback => Decider::Fallback,
                 DecidedBy::Switch => Decider::KillSwitch,
             },

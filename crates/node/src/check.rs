@@ -120,7 +120,7 @@ impl CheckContext {
 
 /// A check of one [`DirectCounter`] that no longer borrows the counter's name.
 pub(crate) struct DirectCheck {
-    pub(crate) applied: LimitCheck,
+    pub(crate) limit: LimitCheck,
     id: CheckId,
     sample: Option<Box<Sample>>,
 }
@@ -194,7 +194,7 @@ impl EntryNode {
         self: &Arc<Self>,
         now: Nanos,
         request: &CheckRequest<'_>,
-        mut applied: Vec<LimitCheck>,
+        mut selected: Vec<LimitCheck>,
 
         start_bans: impl FnOnce(NowOrLater<Decision>) -> NowOrLater<Decision>,
     ) -> NowOrLater<Decision> {
@@ -207,24 +207,24 @@ impl EntryNode {
             may_use_credit: request.call != Call::Reserve && request.turn.is_none(),
             ..self.new_params(now, deadline, request.mode, request.call)
         };
-        let draw = self.traffic.hot.draw(params.id.number, &applied);
+        let draw = self.traffic.hot.draw(params.id.number, &selected);
         let attributes = request.subject.attributes();
-        let is_shared = |applied: &LimitCheck| applied.limit.fair_share().is_some();
-        if request.receipt_ttl.is_some() || applied.iter().any(is_shared) {
-            self.set_terms(attributes, request.receipt_ttl, &mut applied);
+        let is_shared = |limit_check: &LimitCheck| limit_check.limit.fair_share().is_some();
+        if request.receipt_ttl.is_some() || selected.iter().any(is_shared) {
+            self.set_terms(attributes, request.receipt_ttl, &mut selected);
             if draw.is_some() || request.call == Call::Reserve {
-                self.traffic.tenant_names.record(now, attributes, &applied);
+                self.traffic.tenant_names.record(now, attributes, &selected);
             }
         }
         // A locked-out person tries too rarely to be sampled.
         let bans_for_failures = |check: &LimitCheck| {
             check.rule.ban.is_some() && check.limit.counted() == Counted::Failures
         };
-        let for_bans = (draw.is_none() && applied.iter().any(bans_for_failures))
-            .then(|| Sample::only_for_bans(request, &applied));
+        let for_bans = (draw.is_none() && selected.iter().any(bans_for_failures))
+            .then(|| Sample::only_for_bans(request, &selected));
         let mut charges_zero = false;
         if params.mode == Mode::Consume {
-            for check in &mut applied {
+            for check in &mut selected {
                 check.role = selection::role_of(check, params.call, attributes);
                 // A limit can take its cost from an attribute, so this is possible whatever the check's own cost.
                 charges_zero |= check.cost == Cost::ZERO;
@@ -232,15 +232,15 @@ impl EntryNode {
         }
         // The client accepts a delay of at most `max_delay`, so shorten the queue of each leaky bucket for this check.
         let delay_cap = (charges_zero || request.turn.is_some())
-            .then(|| DelayCap::shorten(&mut applied, request.turn));
+            .then(|| DelayCap::shorten(&mut selected, request.turn));
         let behind = request
             .waiter
-            .and_then(|waiter| LimitCheck::take_places(waiter, &mut applied));
+            .and_then(|waiter| LimitCheck::take_places(waiter, &mut selected));
         let checked = start_bans(match behind {
             Some(limit) if !self.switches.is_killed() => NowOrLater::Now(
-                pipeline::refuse_behind_waiters(&self.context, params, applied, limit),
+                pipeline::refuse_behind_waiters(&self.context, params, selected, limit),
             ),
-            Some(_) | None => self.run(params, applied),
+            Some(_) | None => self.run(params, selected),
         });
         let sample = match &draw {
             Some(draw) => self.traffic.hot.sample(now, draw, request, &checked),
@@ -269,13 +269,13 @@ impl EntryNode {
         deadline: Nanos,
         request: &CheckRequest<'_>,
     ) -> Result<NowOrLater<Decision>, CheckError> {
-        let mut applied = self.select(now, request)?;
+        let mut selected = self.select(now, request)?;
         let params = self.new_params(now, deadline, request.mode, request.call);
         // Under either switch, a second use of a receipt would otherwise be admitted.
-        for claim in &mut applied {
+        for claim in &mut selected {
             claim.rule.enforcement = Enforcement::Enforced;
         }
-        Ok(pipeline::run(&self.context, params, applied))
+        Ok(pipeline::run(&self.context, params, selected))
     }
 
     /// Decides one limit for an operator, without charging it.
@@ -289,12 +289,15 @@ impl EntryNode {
     pub(crate) fn prepare_direct(
         &self,
         counter: &DirectCounter<'_>,
-        applied: LimitCheck,
+        limit_check: LimitCheck,
     ) -> DirectCheck {
         let id = self.next_id();
-        let sample = self.traffic.hot.sample_direct(id.number, counter, &applied);
+        let sample = self
+            .traffic
+            .hot
+            .sample_direct(id.number, counter, &limit_check);
         DirectCheck {
-            applied,
+            limit: limit_check,
             id,
             sample,
         }
@@ -312,7 +315,7 @@ impl EntryNode {
             now,
             deadline,
             extendable_deadline: None,
-            mode: match check.applied.cost {
+            mode: match check.limit.cost {
                 Cost::ZERO => Mode::Peek,
                 _ => Mode::Consume,
             },
@@ -327,15 +330,15 @@ impl EntryNode {
             sample: check.sample,
             span: None,
         };
-        self.observe(self.run(params, vec![check.applied]), observers)
+        self.observe(self.run(params, vec![check.limit]), observers)
     }
 
     /// Decides the limits of a check. While the operator's kill switch is on, it admits them uncounted.
     #[inline]
-    fn run(&self, params: CheckParams, applied: Vec<LimitCheck>) -> NowOrLater<Decision> {
+    fn run(&self, params: CheckParams, selected: Vec<LimitCheck>) -> NowOrLater<Decision> {
         match self.switches.is_killed() {
-            true => NowOrLater::Now(pipeline::bypass(&self.context, params, applied)),
-            false => pipeline::run(&self.context, params, applied),
+            true => NowOrLater::Now(pipeline::bypass(&self.context, params, selected)),
+            false => pipeline::run(&self.context, params, selected),
         }
     }
 

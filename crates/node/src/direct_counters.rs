@@ -80,7 +80,7 @@ impl DirectCounters {
         let mut queues = BTreeMap::<KeyHash, KeyQueue>::new();
         for (index, operation) in operations.iter().enumerate() {
             let operation = self.prepare(index, operation);
-            let key = operation.check.applied.key;
+            let key = operation.check.limit.key;
             let mut queue = queues.remove(&key).unwrap_or_default();
             if queue.waiting.is_empty() && queue.can_start(&operation) {
                 queue.track(self.start(now, deadline, operation), &mut finished);
@@ -118,7 +118,7 @@ impl DirectCounters {
             rule: counter.rule(),
             cost: operation.cost,
         };
-        let applied = LimitCheck::new(
+        let limit_check = LimitCheck::new(
             self.limit(counter.space()),
             selection,
             &self.adjuster.local.node,
@@ -129,7 +129,7 @@ impl DirectCounters {
             .map(|slice| Change::Rollback { slice, age });
         Operation {
             index,
-            check: self.entry_node.prepare_direct(counter, applied),
+            check: self.entry_node.prepare_direct(counter, limit_check),
             refund: operation
                 .is_refund
                 .then_some(rollback.unwrap_or(Change::Refund)),
@@ -156,7 +156,7 @@ impl DirectCounters {
         index: usize,
         check: DirectCheck,
     ) -> Started {
-        let request = check.applied.request();
+        let request = check.limit.request();
         let is_remote = self.adjuster.local.is_decided_elsewhere(request);
         if is_remote {
             self.forget_inexact_refusal(&request);
@@ -192,7 +192,7 @@ impl DirectCounters {
     }
 
     async fn refund(&self, deadline: Nanos, check: DirectCheck, change: Change) -> CounterState {
-        let request = check.applied.request();
+        let request = check.limit.request();
         let has_effect = request.cost > Cost::ZERO;
         let mut confirmed = None;
         if has_effect {
@@ -257,8 +257,8 @@ impl DirectCounters {
     }
 
     async fn read(&self, deadline: Nanos, mut check: DirectCheck) -> CounterState {
-        let request = check.applied.request();
-        check.applied.cost = Cost::ZERO;
+        let request = check.limit.request();
+        check.limit.cost = Cost::ZERO;
         let read = self.entry_node.check_direct(self.now(), deadline, check);
         let decision = read.resolve().await;
         self.state_of(self.now(), &request, &decision)

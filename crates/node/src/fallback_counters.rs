@@ -146,14 +146,14 @@ impl FallbackCounters {
     pub(crate) fn start_from(
         &self,
         now: Nanos,
-        applied: &LimitCheck,
+        limit_check: &LimitCheck,
         used: u64,
         as_of: Nanos,
         members: usize,
     ) {
-        let fallback = applied.limit.fallback();
+        let fallback = limit_check.limit.fallback();
         // Only `LocalFull` and `LocalFair` give `Decide`, with the rule of their counter.
-        if let Substitute::Decide(rule) = substitute_for(&applied.rule, fallback, members) {
+        if let Substitute::Decide(rule) = substitute_for(&limit_check.rule, fallback, members) {
             let parts = if fallback == Fallback::LocalFair {
                 members.max(1)
             } else {
@@ -161,7 +161,7 @@ impl FallbackCounters {
             };
             self.counters.renew_baseline(
                 now,
-                applied.key,
+                limit_check.key,
                 &rule,
                 used.div_ceil(parts as u64),
                 as_of,
@@ -192,7 +192,9 @@ impl FallbackCounters {
         // A `Substitute` is a limit's fallback setting, with the rule or the fixed verdict that follows from it.
         let substitutes: SmallVec<Substitute, 2> = limits
             .iter()
-            .map(|applied| substitute_for(&applied.rule, applied.limit.fallback(), members))
+            .map(|limit_check| {
+                substitute_for(&limit_check.rule, limit_check.limit.fallback(), members)
+            })
             .collect();
         // A refused check must charge nothing. So the limits that can refuse go first, and a refusal changes the mode
         // to `Peek`, which only reads the counters.
@@ -207,8 +209,8 @@ impl FallbackCounters {
         let requests = limits
             .iter()
             .zip(&substitutes)
-            .filter_map(|(applied, substitute)| match substitute {
-                Substitute::Decide(rule) => Some(with_rule(applied, *rule)),
+            .filter_map(|(limit_check, substitute)| match substitute {
+                Substitute::Decide(rule) => Some(with_rule(limit_check, *rule)),
                 Substitute::Count(..) | Substitute::Fixed(_) => None,
             });
         let requests: SmallVec<CounterRequest, 2> = requests.collect();
@@ -226,13 +228,13 @@ impl FallbackCounters {
         // 3. Charge the `Allow` limits, and collect all verdicts in the order of `limits`.
         let mut local_verdicts = local_verdicts.into_iter();
         let mut verdicts = SmallVec::new();
-        for (applied, substitute) in limits.iter().zip(&substitutes) {
+        for (limit_check, substitute) in limits.iter().zip(&substitutes) {
             let counter_verdict = match substitute {
                 // `LocalFull` or `LocalFair`. Step 2 made one verdict for each such limit, in this same order.
                 Substitute::Decide(_) => local_verdicts.next(),
                 // `Allow`.
                 Substitute::Count(rule, _admission) => {
-                    Some(self.force_charge(now, &with_rule(applied, *rule), mode))
+                    Some(self.force_charge(now, &with_rule(limit_check, *rule), mode))
                 }
                 // `Deny`.
                 Substitute::Fixed(_refusal) => None,
@@ -255,7 +257,7 @@ pub(crate) struct FallbackVerdicts {
 }
 
 /// The key and cost of a check's limit, under the rule of its counter.
-fn with_rule(applied: &LimitCheck, rule: Rule) -> CounterRequest {
-    let CounterRequest { key, cost, .. } = applied.request();
+fn with_rule(limit_check: &LimitCheck, rule: Rule) -> CounterRequest {
+    let CounterRequest { key, cost, .. } = limit_check.request();
     CounterRequest { key, rule, cost }
 }

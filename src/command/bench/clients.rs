@@ -76,8 +76,8 @@ impl Inventor<'_> {
         let second = self.client(1)?;
         let attributes = to_attributes(&first.attributes)?;
         let key_of = |limit: &Limit, client: &Client| {
-            let applied = limit.apply(&to_attributes(&client.attributes).ok()?, Cost::ONE);
-            Some(applied.ok()??.key)
+            let selected = limit.apply(&to_attributes(&client.attributes).ok()?, Cost::ONE);
+            Some(selected.ok()??.key)
         };
         let mut unjudged = Vec::new();
         for limit in self
@@ -164,11 +164,11 @@ impl Inventor<'_> {
             Err(error) => return Err(Failure::Usage(error.to_string())),
         }
         drop(given);
-        let is_judged = |applied: &SelectedLimit| why_unjudged(&applied.limit).is_none();
+        let is_judged = |selected: &SelectedLimit| why_unjudged(&selected.limit).is_none();
         let (limits, others): (Vec<_>, Vec<_>) = limits.into_iter().partition(is_judged);
         let unjudged = others
             .iter()
-            .map(|applied| applied.limit.name().to_owned())
+            .map(|selected| selected.limit.name().to_owned())
             .collect();
         Ok(Client {
             attributes,

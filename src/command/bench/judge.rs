@@ -60,7 +60,7 @@ pub(super) struct Run {
 
 #[derive(Debug)]
 struct Counter {
-    applied: SelectedLimit,
+    selected: SelectedLimit,
     checks: Vec<Check>,
     /// The earliest time at which, by the cluster's own clocks, a charge has expired.
     first_expiry: Nanos,
@@ -106,8 +106,8 @@ impl Judge {
             .filter(|limit| !limit.allowed && !limit.shadow);
         let is_excused = refusals.count() > 1
             || matches!(response.reason.as_deref(), Some("banned" | "set_aside"));
-        for applied in &client.limits {
-            let name = applied.limit.name();
+        for selected in &client.limits {
+            let name = selected.limit.name();
             let own = response.limits.iter().find(|limit| limit.name == name);
             let decider = match own.map(|limit| (limit.decided_by.as_str(), &limit.node)) {
                 Some(("owner", node)) => Decider::Owner(self.index_of(node)),
@@ -115,9 +115,9 @@ impl Judge {
                 Some(("fallback", _)) => Decider::Fallback,
                 _ => Decider::EntryNode,
             };
-            let counter = self.counters.entry((name.to_owned(), applied.key));
+            let counter = self.counters.entry((name.to_owned(), selected.key));
             let counter = counter.or_insert_with(|| Counter {
-                applied: applied.clone(),
+                selected: selected.clone(),
                 checks: Vec::new(),
                 first_expiry: Nanos::MAX,
                 lost_attempts: 0,
@@ -149,8 +149,8 @@ impl Judge {
         let mut limits = BTreeMap::<String, LimitVerdict>::new();
         for ((name, _), mut counter) in self.counters {
             counter.checks.sort_by_key(|check| check.unix);
-            let applied = slice::from_ref(&counter.applied);
-            let exact = counter.units(|check| limiter.admits(check.unix, applied));
+            let selected = slice::from_ref(&counter.selected);
+            let exact = counter.units(|check| limiter.admits(check.unix, selected));
             let admitted = counter.units(|check| check.is_admitted);
             let degraded = counter.units(|check| check.is_admitted && check.is_degraded);
             let excess = match counter.has_ceiling() {
@@ -205,7 +205,7 @@ impl Counter {
 
     /// Whether no interval of one window may hold more than the limit.
     const fn has_ceiling(&self) -> bool {
-        match self.applied.rule.algorithm {
+        match self.selected.rule.algorithm {
             Algorithm::SlidingWindow(window) => !window.is_classic(),
             Algorithm::SlidingLog(_) => true,
             Algorithm::FixedWindow(_)
@@ -217,7 +217,7 @@ impl Counter {
 
     /// The unmarked units above the limit among the checks that were certainly decided within one window.
     fn excess_in_fullest_window(&self, run: Run) -> u64 {
-        let rule = &self.applied.rule;
+        let rule = &self.selected.rule;
         let span = rule.window().span().saturating_sub(run.slowest);
         let unmarked = self
             .checks
@@ -230,19 +230,19 @@ impl Counter {
         let most = within
             .max()
             .unwrap_or(0)
-            .saturating_mul(self.applied.cost.units());
+            .saturating_mul(self.selected.cost.units());
         most.saturating_sub(rule.open_capacity())
     }
 
     /// The most that the cluster was ever behind `limiter`. The final totals could hide that behind a later excess.
     fn shortfall(&self, limiter: &ExactLimiter, run: Run) -> u64 {
-        let applied = slice::from_ref(&self.applied);
+        let selected = slice::from_ref(&self.selected);
         let admissions = self.checks.iter().filter(|check| check.is_admitted);
         let admitted_at = Vec::from_iter(admissions.map(|check| check.unix));
         let due = self
             .checks
             .iter()
-            .filter(|check| !check.is_excused && limiter.admits(check.unix, applied));
+            .filter(|check| !check.is_excused && limiter.admits(check.unix, selected));
         let behind = due.enumerate().map(|(index, check)| {
             // A check that was sent later may have overtaken this one.
             let decided_by = check.unix.saturating_add(run.slowest);
@@ -252,7 +252,7 @@ impl Counter {
         behind
             .max()
             .unwrap_or(0)
-            .saturating_mul(self.applied.cost.units())
+            .saturating_mul(self.selected.cost.units())
     }
 
     /// The shortfall that checks which count twice, rollbacks and timing can explain.
@@ -261,7 +261,7 @@ impl Counter {
         let in_flight = self.peak(REPLICATION_LAG);
         let in_doubt = failovers(&self.checks) + u64::from(self.has_rollbacks);
         let terms = [
-            self.lost_attempts.saturating_mul(self.applied.cost.units()),
+            self.lost_attempts.saturating_mul(self.selected.cost.units()),
             in_flight.saturating_mul(in_doubt),
             self.tolerance(exact, run),
             self.timing(run),
@@ -270,10 +270,10 @@ impl Counter {
     }
 
     fn tolerance(&self, exact: u64, run: Run) -> u64 {
-        self.applied.limit.tolerance().map_or(0, |share| {
+        self.selected.limit.tolerance().map_or(0, |share| {
             // A fault can lose the credit that was in use.
             let at_risk = if run.has_fault {
-                self.applied.rule.capacity()
+                self.selected.rule.capacity()
             } else {
                 0
             };
@@ -289,7 +289,7 @@ impl Counter {
                 Decider::Owner(node) | Decider::Standby(node) => Some(node),
                 Decider::Fallback | Decider::EntryNode => None,
             }));
-        let rule = &self.applied.rule;
+        let rule = &self.selected.rule;
         let each = match rule.window().span() < MIN_REPLICATED_WINDOW {
             true => rule.capacity(),
             false => (rule.capacity() / 32)
@@ -328,7 +328,7 @@ impl Counter {
     /// If charges expire during the run, the result depends on the time of each decision, which a
     /// client knows only roughly, and on where the owner's slices begin.
     fn timing(&self, run: Run) -> u64 {
-        let rule = &self.applied.rule;
+        let rule = &self.selected.rule;
         let slices = match rule.algorithm {
             Algorithm::SlidingWindow(window) => Some(u64::from(window.slices)),
             Algorithm::SlidingLog(_)
@@ -356,12 +356,12 @@ impl Counter {
         within
             .max()
             .unwrap_or(0)
-            .saturating_mul(self.applied.cost.units())
+            .saturating_mul(self.selected.cost.units())
     }
 
     fn units(&self, mut select: impl FnMut(&Check) -> bool) -> u64 {
         let count = self.checks.iter().filter(|check| select(check)).count() as u64;
-        count.saturating_mul(self.applied.cost.units())
+        count.saturating_mul(self.selected.cost.units())
     }
 }
 

@@ -383,11 +383,11 @@ fn unexpected(client: &Client, response: &Response) -> Option<String> {
             limit.name
         ));
     }
-    let expected = client.limits.iter().map(|applied| {
+    let expected = client.limits.iter().map(|selected| {
         (
-            applied.limit.name(),
-            applied.rule.capacity(),
-            applied.rule.window().span().ceil_millis(),
+            selected.limit.name(),
+            selected.rule.capacity(),
+            selected.rule.window().span().ceil_millis(),
         )
     });
     let found = response

@@ -132,7 +132,7 @@ pub(crate) mod tests {
 
     /// Limits with keys in these slots, of a cost of one each.
     pub(crate) fn applied_in(slots: &[u16]) -> Vec<LimitCheck> {
-        let applied = slots.iter().enumerate().map(|(number, slot)| {
+        let selected = slots.iter().enumerate().map(|(number, slot)| {
             let limit = limit(&format!("l{number}"));
             let selection = CounterRequest {
                 key: key_in(*slot, 0),
@@ -141,7 +141,7 @@ pub(crate) mod tests {
             };
             LimitCheck::new(&limit, selection, &nth_node(0))
         });
-        applied.collect()
+        selected.collect()
     }
 
     pub(crate) fn placement(nodes: usize) -> Placement {
@@ -158,13 +158,13 @@ pub(crate) mod tests {
         applied_in(&[(2, 0), (0, 0), (1, 0), (2, 500), (0, 500)].map(first_slot_of))
     }
 
-    pub(crate) fn plan_at(applied: &[LimitCheck], placement: &Placement, own: usize) -> Plan {
-        plan_of(applied, Mode::Consume, placement, own)
+    pub(crate) fn plan_at(selected: &[LimitCheck], placement: &Placement, own: usize) -> Plan {
+        plan_of(selected, Mode::Consume, placement, own)
     }
 
     /// Plans from the placement alone; a peer's index is its member index.
     pub(crate) fn plan_of(
-        applied: &[LimitCheck],
+        selected: &[LimitCheck],
         mode: Mode,
         placement: &Placement,
         own: usize,
@@ -176,7 +176,7 @@ pub(crate) mod tests {
             Some(owner) => Place::At(owner.index()),
         };
         let mut plan = Plan::empty(mode);
-        for (limit, check) in applied.iter().enumerate() {
+        for (limit, check) in selected.iter().enumerate() {
             plan.add(limit, place_of(check.key.slot()));
         }
         plan
@@ -185,8 +185,8 @@ pub(crate) mod tests {
     #[test]
     fn limits_are_grouped_by_owner_in_their_order() {
         let placement = placement(3);
-        let applied = five_limits_of_three_owners(&placement);
-        let plan = plan_at(&applied, &placement, 0);
+        let selected = five_limits_of_three_owners(&placement);
+        let plan = plan_at(&selected, &placement, 0);
         assert_eq!(plan.local(), [1, 4]);
         assert!(plan.ownerless().is_empty());
         let owner = |group: &Group| placement.members()[group.owner].node.clone();
@@ -233,10 +233,10 @@ pub(crate) mod tests {
             own in 0_usize..6,
         ) {
             let placement = placement(nodes);
-            let applied = applied_in(&slots);
-            let plan = plan_at(&applied, &placement, own);
+            let selected = applied_in(&slots);
+            let plan = plan_at(&selected, &placement, own);
             let own = placement.index_of(&nth_node(own));
-            let owner = |limit: &usize| placement.owner(applied[*limit].key.slot());
+            let owner = |limit: &usize| placement.owner(selected[*limit].key.slot());
             prop_assert!(plan.local().iter().all(|limit| owner(limit) == own && own.is_some()));
             prop_assert!(plan.ownerless().iter().all(|limit| owner(limit).is_none()));
             let mut all = [plan.local(), plan.ownerless()].concat();

@@ -214,7 +214,7 @@ impl ChargedAt {
             Decider::Standby | Decider::Fallback if decision.awaits_cost() => Some(Self::Owner),
             Decider::Standby => Some(Self::Standby),
             Decider::Fallback => Some(Self::Local),
-            Decider::NegativeCache | Decider::KillSwitch | Decider::Override => None,
+            Decider::Remembered | Decider::KillSwitch | Decider::Override => None,
         }
     }
 }
@@ -237,8 +237,8 @@ pub enum Overridden {
 pub enum Decider {
     Owner,
     Standby,
-    /// The entry node has repeated an owner's refusal.
-    NegativeCache,
+    /// The entry node has refused by what it remembers: an owner's refusal, the key's usage, or its waiters.
+    Remembered,
     /// The entry node has admitted the check within the limit's `tolerance`.
     Credit,
     Fallback,
@@ -255,7 +255,7 @@ impl Decider {
         match self {
             Self::Owner => DecidedBy::Owner,
             Self::Standby => DecidedBy::Standby,
-            Self::NegativeCache | Self::Credit => DecidedBy::Cached,
+            Self::Remembered | Self::Credit => DecidedBy::Cached,
             Self::Fallback => DecidedBy::Fallback,
             Self::KillSwitch | Self::Override => DecidedBy::Switch,
         }

@@ -168,17 +168,17 @@ impl Actions {
         CheckError,
     > {
         debug_assert_eq!(request.call, Call::Refund);
-        let mut applied = self.entry_node.select(now, request)?;
+        let mut selected = self.entry_node.select(now, request)?;
         self.entry_node
-            .set_terms(request.subject.attributes(), None, &mut applied);
-        let updates = updates_without_receipt(&applied);
+            .set_terms(request.subject.attributes(), None, &mut selected);
+        let updates = updates_without_receipt(&selected);
         let unix = self.clock.unix_origin().saturating_add(now);
         let policies = self.entry_node.policies.load();
         let corrections = Corrections::of_refund(
             self.observer.get().cloned(),
             &policies,
             request,
-            &applied,
+            &selected,
             unix,
         );
         Ok(async move {

@@ -72,7 +72,7 @@ pub(crate) async fn ban_if_exhausted(
     mut limit: LimitCheck,
 ) -> LimitCheck {
     // A cached refusal may date from before a reset.
-    if limit.decider != Decider::NegativeCache
+    if limit.decider != Decider::Remembered
         && let Some(failure) = limit.request().ban_after_report(&limit.verdict)
     {
         // Only the last charge is retried, so that a key takes one place in the retry queue.

@@ -47,13 +47,13 @@ pub(super) struct CounterUpdate {
 
 impl CounterUpdate {
     /// The refund of a cost for which the client has no receipt. It subtracts the cost from the oldest counts.
-    fn refund_without_receipt(applied: &LimitCheck) -> Self {
-        let (request, change) = (applied.request(), Change::Refund);
+    fn refund_without_receipt(limit_check: &LimitCheck) -> Self {
+        let (request, change) = (limit_check.request(), Change::Refund);
         Self {
-            limit_name: applied.limit.name().into(),
+            limit_name: limit_check.limit.name().into(),
             charge: request,
             first_stop: Stop::Owner,
-            tenant: applied.tenant,
+            tenant: limit_check.tenant,
             adjustment: (request.cost > Cost::ZERO).then_some(Adjustment { request, change }),
             charged_by: None,
         }
@@ -110,8 +110,8 @@ pub(super) fn updates_for(
 }
 
 /// The updates for a refund without a receipt. It skips concurrency limits, because only a receipt identifies a permit.
-pub(super) fn updates_without_receipt(applied: &[LimitCheck]) -> Updates {
-    let refundable = applied
+pub(super) fn updates_without_receipt(selected: &[LimitCheck]) -> Updates {
+    let refundable = selected
         .iter()
         .filter(|check| !check.limit.is_concurrency() && !check.limit.counts_responses());
     refundable

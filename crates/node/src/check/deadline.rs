@@ -87,9 +87,9 @@ pub(super) fn skips_standby(
 pub(super) async fn await_handoff(
     local: &LocalNode,
     params: &CheckParams,
-    applied: &[LimitCheck],
+    selected: &[LimitCheck],
 ) -> bool {
-    let requests: CounterRequests = applied.iter().map(LimitCheck::request).collect();
+    let requests: CounterRequests = selected.iter().map(LimitCheck::request).collect();
     // At least one key is awaited here. If the keys together are `NotHeld`, another of them is on a peer.
     let needs_peers_too = local.slot_state(&requests) == SlotState::NotHeld && requests.len() > 1;
     let until = match needs_peers_too {

@@ -58,25 +58,25 @@ impl<'a> CheckPlan<'a> {
             groups: Plan::empty(check.params.mode),
             peers: SmallVec::new(),
         };
-        for (limit, applied) in check.applied.iter().enumerate() {
-            if applied.is_uncounted() {
+        for (limit, limit_check) in check.limits.iter().enumerate() {
+            if limit_check.is_uncounted() {
                 continue;
             }
-            if lacks_majority(local, applied) {
+            if lacks_majority(local, limit_check) {
                 plan.groups.add(limit, Place::Nobody);
                 continue;
             }
-            let slot = applied.key.slot();
+            let slot = limit_check.key.slot();
             let place = match local.slot_states.state(slot) {
                 SlotState::Awaiting if check.params.may_await_handoff => return None,
                 // If the handoff is overdue, this node has stopped waiting for it and decides on its replica.
                 SlotState::Held | SlotState::Overdue | SlotState::Awaiting => Place::Here,
                 SlotState::HandedOff(to) => {
-                    plan.place_at(routes.link_after_handoff(slot, &to), applied.role)
+                    plan.place_at(routes.link_after_handoff(slot, &to), limit_check.role)
                 }
                 SlotState::NotHeld => match routes.owner(slot) {
                     Some(owner) if routes.view.own != Some(owner) => {
-                        plan.place_at(routes.link(owner), applied.role)
+                        plan.place_at(routes.link(owner), limit_check.role)
                     }
                     // There is no owner, or this node is named as the owner but has not taken the slot over.
                     Some(_) | None => Place::Nobody,
@@ -210,7 +210,7 @@ fn route_to_standbys(
     let mut standbys = SmallVec::<(&Arc<Link>, Indices), 2>::new();
     let (mut here, mut without_standby) = (Indices::new(), Indices::new());
     for &limit in limits {
-        match routes.failover(check.applied[limit].key.slot(), failed) {
+        match routes.failover(check.limits[limit].key.slot(), failed) {
             Target::Local => here.push(limit),
             Target::Peer(standby) => match standbys
                 .iter_mut()

@@ -47,43 +47,43 @@ pub(super) fn decide(
     // A fair fallback divides a limit by the number of members. A minority sees only its own side of the partition,
     // so it uses the size of the whole cluster.
     let members = active_members.max(local.degradation.cluster_size_if_minority());
-    let applied: SmallVec<_, 2> = limits.iter().map(|limit| &check.applied[*limit]).collect();
+    let selected: SmallVec<_, 2> = limits.iter().map(|limit| &check.limits[*limit]).collect();
     // A node that has a key's counts normally decides on them, and does not fall back. The exceptions are a cluster
     // in which all nodes are stopping, a minority partition, and the checks that waited through a pause of this
     // process. The fallback then starts from those counts. At other times they may be a former owner's, and so
     // older than the last answer.
     let was_stalled = local.stalls.is_late(now) || local.may_be_replaced(now);
-    for applied in &applied {
-        let are_current = active_members == 0 || was_stalled || lacks_majority(local, applied);
-        let are_best_known = applied.limit.fallback() == Fallback::LocalFull
-            && context.readings.last_usage(now, applied.key).is_none();
+    for limit_check in &selected {
+        let are_current = active_members == 0 || was_stalled || lacks_majority(local, limit_check);
+        let are_best_known = limit_check.limit.fallback() == Fallback::LocalFull
+            && context.readings.last_usage(now, limit_check.key).is_none();
         if (are_current || are_best_known)
-            && let Some(known) = local.store.read(now, applied.key, &applied.rule)
+            && let Some(known) = local.store.read(now, limit_check.key, &limit_check.rule)
         {
-            counters.start_from(now, applied, known.used, now, members);
+            counters.start_from(now, limit_check, known.used, now, members);
         }
     }
     // A peek or a refusal also starts a counter, which no report removes. So a later answer must replace it.
-    for applied in applied
+    for limit_check in selected
         .iter()
         .filter(|it| it.limit.fallback() == Fallback::LocalFull)
     {
-        if let Some((used, answered_at)) = context.readings.last_usage(now, applied.key) {
-            counters.start_from(now, applied, used, answered_at, members);
+        if let Some((used, answered_at)) = context.readings.last_usage(now, limit_check.key) {
+            counters.start_from(now, limit_check, used, answered_at, members);
         }
     }
-    let decided = counters.decide(now, &applied, check.params_for(limits).mode, members);
+    let decided = counters.decide(now, &selected, check.params_for(limits).mode, members);
     if decided.is_charged {
-        schedule_reports(context, &applied);
+        schedule_reports(context, &selected);
     }
-    for applied in &applied {
-        let cause = match lacks_majority(local, applied) {
+    for limit_check in &selected {
+        let cause = match lacks_majority(local, limit_check) {
             true => Cause::Minority,
             false => Cause::Fallback,
         };
         local
             .degradation
-            .count(now, Some(cause), &[applied.request()]);
+            .count(now, Some(cause), &[limit_check.request()]);
     }
     let degraded = true;
     let verdicts = decided.verdicts.into_iter();
@@ -96,19 +96,19 @@ pub(super) fn decide(
 /// Notes that the owners of these limits must later be sent the charges.
 fn schedule_reports(context: &CheckContext, limits: &[&LimitCheck]) {
     let unreported = &context.local.unreported;
-    for applied in limits {
-        match lacks_majority(&context.local, applied) {
-            true => unreported.record_minority_charge(applied.key.slot()),
-            false => unreported.record_fallback_charge(applied.key.slot()),
+    for limit_check in limits {
+        match lacks_majority(&context.local, limit_check) {
+            true => unreported.record_minority_charge(limit_check.key.slot()),
+            false => unreported.record_fallback_charge(limit_check.key.slot()),
         }
     }
 }
 
 /// Whether a limit uses its fallback because this node is on the minority side of a partition.
-pub(super) fn lacks_majority(local: &LocalNode, applied: &LimitCheck) -> bool {
+pub(super) fn lacks_majority(local: &LocalNode, limit_check: &LimitCheck) -> bool {
     let degradation = &local.degradation;
     // A claim denies if its owner is unreachable, but a minority must still accept receipts.
     degradation.is_minority()
-        && applied.limit.falls_back_in_minority()
-        && !degradation.is_receipt_rule(&applied.rule)
+        && limit_check.limit.falls_back_in_minority()
+        && !degradation.is_receipt_rule(&limit_check.rule)
 }

@@ -24,7 +24,7 @@ pub(super) fn finish(context: &Arc<CheckContext>, now: Nanos, mut check: Running
     let is_refused = check.is_refused();
     let RunningCheck {
         params,
-        applied: mut limits,
+        mut limits,
         combiner,
     } = check;
     let age = now.saturating_sub(params.now);

@@ -80,7 +80,7 @@ pub(super) fn finish_refused(
 
 /// The first limit that refuses, and its wait. `None` if no other limit could lengthen it.
 fn first_wait(check: &RunningCheck) -> Option<(usize, Nanos)> {
-    if check.applied.len() < 2 || !check.params.call.asks_admission() {
+    if check.limits.len() < 2 || !check.params.call.asks_admission() {
         return None;
     }
     let (limit, verdict) = check.combiner.first_refusal()?;
@@ -90,7 +90,7 @@ fn first_wait(check: &RunningCheck) -> Option<(usize, Nanos)> {
 /// Those of `limits` that have no verdict yet, and could have a wait. A permit can be released at any moment.
 fn left_out<'a>(check: &RunningCheck, limits: impl Iterator<Item = &'a usize>) -> Indices {
     let may_wait = |limit: &usize| {
-        let rule = &check.applied[*limit].rule;
+        let rule = &check.limits[*limit].rule;
         rule.is_enforced() && !matches!(rule.algorithm, Algorithm::Concurrency(_))
     };
     let undecided = limits
@@ -133,7 +133,7 @@ fn add_cached_refusals(
         if let Some(verdict) = context.readings.refusal(now, &check.refusal_request(limit)) {
             check.record_uncharged(
                 limit,
-                exact_verdict(&context.local, verdict, Decider::NegativeCache),
+                exact_verdict(&context.local, verdict, Decider::Remembered),
             );
         }
     }
@@ -146,7 +146,7 @@ fn peek_id(check: &RunningCheck, refusing: usize, others: &[usize]) -> PeekId {
         (request.key, request.cost).hash(&mut hasher);
     }
     PeekId {
-        refused: check.applied[refusing].refusal_key(),
+        refused: check.limits[refusing].refusal_key(),
         others: hasher.finish(),
     }
 }

@@ -52,11 +52,11 @@ enum Wait {
 pub(super) fn run(
     context: &Arc<CheckContext>,
     params: CheckParams,
-    mut applied: Vec<LimitCheck>,
+    mut selected: Vec<LimitCheck>,
 ) -> NowOrLater<Decision> {
-    match fast_path(context, &params, &mut applied) {
-        true => NowOrLater::Now(Decision::new(params.id, applied)),
-        false => run_stages(context, params, applied),
+    match fast_path(context, &params, &mut selected) {
+        true => NowOrLater::Now(Decision::new(params.id, selected)),
+        false => run_stages(context, params, selected),
     }
 }
 
@@ -66,16 +66,16 @@ pub(super) fn run(
 pub(super) fn fast_path(
     context: &CheckContext,
     params: &CheckParams,
-    applied: &mut [LimitCheck],
+    selected: &mut [LimitCheck],
 ) -> bool {
-    let is_decided = match applied {
+    let is_decided = match selected {
         [] => false,
         [only] => decide_one(context, params, only),
-        _ => decide_several(context, params, applied),
+        _ => decide_several(context, params, selected),
     };
     if is_decided {
         context.local.activity.mark_checked(&context.local.store);
-        count_in_metrics(context, params, applied);
+        count_in_metrics(context, params, selected);
     }
     is_decided
 }
@@ -106,17 +106,17 @@ fn decide_one(context: &CheckContext, params: &CheckParams, limit: &mut LimitChe
 fn decide_several(
     context: &CheckContext,
     params: &CheckParams,
-    applied: &mut [LimitCheck],
+    selected: &mut [LimitCheck],
 ) -> bool {
     let is_charged = |limit: &LimitCheck| limit.role == LimitRole::Charge;
-    let charged = applied.iter().filter(|limit| is_charged(limit));
+    let charged = selected.iter().filter(|limit| is_charged(limit));
     let requests: CounterRequests = charged.clone().map(LimitCheck::request).collect();
     if charged.clone().any(LimitCheck::is_uncounted) || needs_stages(context, params.now, &requests)
     {
         return false;
     }
     let tenants = tenants_of(charged);
-    for limit in applied.iter_mut().filter(|limit| !is_charged(limit)) {
+    for limit in selected.iter_mut().filter(|limit| !is_charged(limit)) {
         // A refusal leaves the other limits out of the decision, which the stages do.
         if !decide_one(context, params, limit) || !limit.verdict.is_allowed() {
             return false;
@@ -131,7 +131,7 @@ fn decide_several(
     let mode = refusing(&requests, &verdicts)
         .next()
         .map_or(mode, |_| Mode::Peek);
-    let charged = applied.iter_mut().filter(|limit| is_charged(limit));
+    let charged = selected.iter_mut().filter(|limit| is_charged(limit));
     for (limit, verdict) in charged.zip(verdicts) {
         write_verdict(context, limit, verdict, mode);
     }
@@ -152,10 +152,10 @@ fn write_verdict(context: &CheckContext, limit: &mut LimitCheck, verdict: Verdic
 pub(super) fn run_stages(
     context: &Arc<CheckContext>,
     params: CheckParams,
-    applied: Vec<LimitCheck>,
+    selected: Vec<LimitCheck>,
 ) -> NowOrLater<Decision> {
     let routes = context.routes.load();
-    let mut check = RunningCheck::new(params, applied);
+    let mut check = RunningCheck::new(params, selected);
     known_usage::refuse_lost_keys(context, &mut check);
     if check.is_refused() {
         return NowOrLater::Now(finish(context, params.now, check));
@@ -203,17 +203,17 @@ fn decide_without_peers(
 pub(super) fn bypass(
     context: &Arc<CheckContext>,
     params: CheckParams,
-    applied: Vec<LimitCheck>,
+    selected: Vec<LimitCheck>,
 ) -> Decision {
-    let mut check = RunningCheck::new(params, applied);
-    for limit in 0..check.applied.len() {
-        if check.applied[limit].is_uncounted() {
+    let mut check = RunningCheck::new(params, selected);
+    for limit in 0..check.limits.len() {
+        if check.limits[limit].is_uncounted() {
             continue;
         }
         let verdict = Verdict {
             outcome: Outcome::Allow,
             retry_after: Some(Nanos::ZERO),
-            ..empty_verdict(&check.applied[limit].rule)
+            ..empty_verdict(&check.limits[limit].rule)
         };
         let admission = exact_verdict(&context.local, verdict, Decider::KillSwitch);
         check.record_uncharged(limit, admission);
@@ -226,14 +226,14 @@ pub(super) fn bypass(
 pub(super) fn refuse_behind_waiters(
     context: &Arc<CheckContext>,
     params: CheckParams,
-    applied: Vec<LimitCheck>,
+    selected: Vec<LimitCheck>,
     limit: usize,
 ) -> Decision {
-    let verdict = applied[limit].verdict_behind_waiters();
-    let mut check = RunningCheck::new(params, applied);
+    let verdict = selected[limit].verdict_behind_waiters();
+    let mut check = RunningCheck::new(params, selected);
     check.record_uncharged(
         limit,
-        exact_verdict(&context.local, verdict, Decider::NegativeCache),
+        exact_verdict(&context.local, verdict, Decider::Remembered),
     );
     finish(context, params.now, check)
 }
@@ -295,7 +295,7 @@ fn consult_cache(
             .look_up_refusal(now, deadline, &request, may_wait)
         {
             CacheLookup::Denied(verdict) => {
-                let refusal = exact_verdict(&context.local, verdict, Decider::NegativeCache);
+                let refusal = exact_verdict(&context.local, verdict, Decider::Remembered);
                 check.record_uncharged(limit, refusal);
                 break;
             }
@@ -318,7 +318,7 @@ fn restart_after(
 ) -> NowOrLater<Decision> {
     let RunningCheck {
         mut params,
-        applied,
+        limits: selected,
         ..
     } = check;
     let context = Arc::clone(context);
@@ -326,7 +326,7 @@ fn restart_after(
         let local = &context.local;
         match wait {
             Wait::Handoff => {
-                let has_arrived = await_handoff(local, &params, &applied).await;
+                let has_arrived = await_handoff(local, &params, &selected).await;
                 params.may_await_handoff = has_arrived && params.now < params.deadline;
             }
             Wait::Probe { key, until } => {
@@ -335,6 +335,6 @@ fn restart_after(
             }
         }
         params.now = local.clock.now();
-        run(&context, params, applied).resolve().await
+        run(&context, params, selected).resolve().await
     }))
 }

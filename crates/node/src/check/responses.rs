@@ -21,15 +21,15 @@ impl EntryNode {
         now: Nanos,
         request: &CheckRequest<'_>,
         status: u16,
-        applied: Vec<LimitCheck>,
+        selected: Vec<LimitCheck>,
         finish: impl Fn(LimitCheck) -> F + Send + Sync + 'static,
     ) -> NowOrLater<Decision> {
         let observers = Observers {
-            sample: Some(Sample::only_for_bans(request, &applied)),
+            sample: Some(Sample::only_for_bans(request, &selected)),
             span: None,
         };
         let attributes = request.subject.attributes();
-        let charges = Vec::from_iter(applied.into_iter().map(|limit| {
+        let charges = Vec::from_iter(selected.into_iter().map(|limit| {
             let charged = match limit
                 .limit
                 .distinct_marker(&limit.request(), status, attributes)

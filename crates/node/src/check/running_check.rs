@@ -13,22 +13,22 @@ use tollgate_limit::{
 
 use crate::link::RequestGroup;
 
-/// A check in progress. The pipeline refers to a limit by its index in `applied`.
+/// A check in progress. The pipeline refers to a limit by its index in `limits`.
 #[derive(Clone)]
 pub(super) struct RunningCheck {
     pub(super) params: CheckParams,
-    pub(super) applied: Vec<LimitCheck>,
+    pub(super) limits: Vec<LimitCheck>,
     /// Collects the verdict of each limit as it arrives.
     pub(super) combiner: Combiner,
 }
 
 impl RunningCheck {
     #[inline]
-    pub(super) fn new(params: CheckParams, applied: Vec<LimitCheck>) -> Self {
+    pub(super) fn new(params: CheckParams, selected: Vec<LimitCheck>) -> Self {
         Self {
             params,
-            combiner: Combiner::new(&applied),
-            applied,
+            combiner: Combiner::new(&selected),
+            limits: selected,
         }
     }
 
@@ -39,7 +39,7 @@ impl RunningCheck {
 
     /// The number of limits that have a counter and this role.
     pub(super) fn count(&self, role: LimitRole) -> usize {
-        let counted = self.applied.iter().filter(|it| !it.is_uncounted());
+        let counted = self.limits.iter().filter(|it| !it.is_uncounted());
         counted.filter(|it| it.role == role).count()
     }
 
@@ -47,13 +47,13 @@ impl RunningCheck {
     #[inline]
     pub(super) fn with_role(&self, limits: &[usize], role: LimitRole) -> Indices {
         let limits = limits.iter().copied();
-        limits.filter(|it| self.applied[*it].role == role).collect()
+        limits.filter(|it| self.limits[*it].role == role).collect()
     }
 
     /// The parameters with which a group is decided.
     #[inline]
     pub(super) fn params_for(&self, group: &[usize]) -> CheckParams {
-        let role = group.first().map(|limit| self.applied[*limit].role);
+        let role = group.first().map(|limit| self.limits[*limit].role);
         CheckParams {
             mode: self.params.mode_for(role.unwrap_or(LimitRole::Charge)),
             ..self.params
@@ -68,22 +68,22 @@ impl RunningCheck {
 
     #[inline]
     pub(super) fn tenants(&self, limits: &[usize]) -> Tenants {
-        tenants_of(limits.iter().map(|limit| &self.applied[*limit]))
+        tenants_of(limits.iter().map(|limit| &self.limits[*limit]))
     }
 
     /// A limit's request, with the key by which its refusals are cached.
     #[inline]
     pub(super) fn refusal_request(&self, limit: usize) -> CounterRequest {
         CounterRequest {
-            key: self.applied[limit].refusal_key(),
-            ..self.applied[limit].request()
+            key: self.limits[limit].refusal_key(),
+            ..self.limits[limit].request()
         }
     }
 
     pub(super) fn requests(&self, limits: &[usize]) -> CounterRequests {
         let mut requests = CounterRequests::new();
         for limit in limits {
-            requests.push(self.applied[*limit].request());
+            requests.push(self.limits[*limit].request());
         }
         requests
     }

@@ -87,8 +87,8 @@ impl EntryNode {
             }
         }
         if is_shadow {
-            for applied in &mut selected {
-                applied.rule.enforcement = Enforcement::Shadow;
+            for limit_check in &mut selected {
+                limit_check.rule.enforcement = Enforcement::Shadow;
             }
         }
         Ok(selected)
@@ -179,13 +179,13 @@ impl EntryNode {
         receipt_ttl: Option<Nanos>,
         selected: &mut [LimitCheck],
     ) {
-        for applied in selected
+        for limit_check in selected
             .iter_mut()
-            .filter(|applied| !applied.is_uncounted())
+            .filter(|limit_check| !limit_check.is_uncounted())
         {
-            let share = applied.limit.fair_share();
-            applied.tenant = share.map(|share| share.tenant_of(attributes));
-            applied.receipt_ttl = receipt_ttl;
+            let share = limit_check.limit.fair_share();
+            limit_check.tenant = share.map(|share| share.tenant_of(attributes));
+            limit_check.receipt_ttl = receipt_ttl;
         }
     }
 }

@@ -112,7 +112,7 @@ async fn the_fast_path_decides_as_the_stages_do() {
         &[("small", NeedsRoom, Shadow), ("large", NeedsRoom, Enforced)],
     ];
     for (number, case) in cases.into_iter().enumerate() {
-        let applied = |user: &str| {
+        let selected = |user: &str| {
             Vec::from_iter(case.iter().map(|&(name, role, enforcement)| {
                 let limit = cluster.limit(0, name);
                 let selection = CounterRequest {
@@ -127,9 +127,9 @@ async fn the_fast_path_decides_as_the_stages_do() {
         };
         for mode in [Mode::Peek, Mode::Consume].repeat(5) {
             let params = params(now, mode);
-            let mut fast = applied("a");
+            let mut fast = selected("a");
             assert!(pipeline::fast_path(context, &params, &mut fast));
-            let mut staged = pipeline::run_stages(context, params, applied("b"))
+            let mut staged = pipeline::run_stages(context, params, selected("b"))
                 .resolve()
                 .await;
             for (staged, fast) in staged.limits.iter_mut().zip(&fast) {
@@ -149,9 +149,9 @@ fn fall_back(cluster: &Cluster, user: &str, mode: Mode) -> Verdict {
         rule: *limit.representative_rule().unwrap(),
         cost: Cost::ONE,
     };
-    let applied = LimitCheck::new(&limit, selection, &node.config().node);
+    let limit_check = LimitCheck::new(&limit, selection, &node.config().node);
     let now = node.now();
-    let mut check = RunningCheck::new(params(now, mode), vec![applied]);
+    let mut check = RunningCheck::new(params(now, mode), vec![limit_check]);
     fallback::decide(context, now, &mut check, &[0]);
     finish(context, now, check).limits[0].verdict
 }

@@ -76,24 +76,20 @@ impl Credit<'_> {
         check: &mut RunningCheck,
         plan: &mut CheckPlan<'_>,
     ) {
-        if check
-            .applied
-            .iter()
-            .all(|it| it.limit.tolerance().is_none())
-        {
+        if check.limits.iter().all(|it| it.limit.tolerance().is_none()) {
             return;
         }
         let is_eligible = check.params.may_use_credit
             && check.params.mode == Mode::Consume
             && routes.view.own.is_some()
             && !self.0.readings.batches.is_stopping.load(Ordering::Relaxed)
-            && !check.applied.iter().any(|it| it.limit.is_concurrency());
+            && !check.limits.iter().any(|it| it.limit.is_concurrency());
         plan.retain_remote(|owner, limit| {
-            let (now, applied) = (check.params.now, &check.applied[limit]);
+            let (now, limit_check) = (check.params.now, &check.limits[limit]);
             let owner = owner.filter(|_| is_eligible);
-            let Some(verdict) = owner.and_then(|it| self.hold(now, routes, it, applied)) else {
+            let Some(verdict) = owner.and_then(|it| self.hold(now, routes, it, limit_check)) else {
                 // The owner should know of this node's earlier admissions before it decides.
-                self.charge(applied.key);
+                self.charge(limit_check.key);
                 return true;
             };
             check
@@ -108,14 +104,14 @@ impl Credit<'_> {
         now: Nanos,
         routes: &Routes,
         owner: &Link,
-        applied: &LimitCheck,
+        limit_check: &LimitCheck,
     ) -> Option<LimitVerdict> {
         let terms = CreditTerms {
-            tolerance: applied.limit.tolerance()?,
+            tolerance: limit_check.limit.tolerance()?,
             members: routes.view.placement.members().len(),
             members_since: routes.placement_since,
         };
-        let request = applied.request();
+        let request = limit_check.request();
         if !owner.is_usable()
             || self.is_congested(Some(owner))
             || self.0.local.degradation.cause(now, &request).is_some()

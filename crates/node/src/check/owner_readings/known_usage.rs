@@ -23,7 +23,7 @@ use crate::check::{
 pub(in crate::check) fn refuse_lost_keys(context: &CheckContext, check: &mut RunningCheck) {
     let (local, now) = (&context.local, check.params.now);
     let degradation = &local.degradation;
-    for (index, limit) in check.applied.iter().enumerate() {
+    for (index, limit) in check.limits.iter().enumerate() {
         if degradation.lost.was_lost(now, limit.key.slot())
             && let Some(cause) = degradation.cause(now, &limit.request())
             && !(lacks_majority(local, limit) && limit.limit.fallback() == Fallback::Allow)
@@ -31,10 +31,7 @@ pub(in crate::check) fn refuse_lost_keys(context: &CheckContext, check: &mut Run
             && !known.is_allowed()
         {
             degradation.count(now, Some(cause), &[limit.request()]);
-            check.record_uncharged(
-                index,
-                own_verdict(local, known, Decider::NegativeCache, true),
-            );
+            check.record_uncharged(index, own_verdict(local, known, Decider::Remembered, true));
             return;
         }
     }
@@ -49,7 +46,7 @@ pub(in crate::check) fn reconcile(
     has_peers: bool,
 ) {
     let (params, combiner) = (&check.params, &mut check.combiner);
-    for (index, limit) in check.applied.iter().enumerate() {
+    for (index, limit) in check.limits.iter().enumerate() {
         if let Some(answer) = combiner.answer_mut(index)
             && may_lack_counts(context, now, limit, answer)
             && !is_admitted_by_setting(limit, answer)
@@ -61,12 +58,12 @@ pub(in crate::check) fn reconcile(
                 charged_slice: answer.verdict.charged_slice,
                 ..known
             };
-            answer.decider = Decider::NegativeCache;
+            answer.decider = Decider::Remembered;
             combiner.refuse();
         }
     }
     let is_refused = combiner.is_refused();
-    for (index, limit) in check.applied.iter().enumerate() {
+    for (index, limit) in check.limits.iter().enumerate() {
         let Some(answer) = combiner.answer_mut(index) else {
             continue;
         };
@@ -141,7 +138,7 @@ fn may_lack_counts(
                 .lost
                 .was_lost(now, limit.key.slot()),
             Decider::Standby | Decider::Fallback => true,
-            Decider::NegativeCache | Decider::Credit | Decider::KillSwitch | Decider::Override => {
+            Decider::Remembered | Decider::Credit | Decider::KillSwitch | Decider::Override => {
                 false
             }
         }
