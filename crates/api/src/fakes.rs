@@ -228,7 +228,7 @@ impl FakeLimiter {
         )
     }
 
-    fn applied(&self, request: &CheckRequest<'_>) -> Result<Vec<LimitCheck>, CheckError> {
+    fn selected(&self, request: &CheckRequest<'_>) -> Result<Vec<LimitCheck>, CheckError> {
         match &request.subject {
             Subject::Policy { name, attributes } => {
                 let policy = self.policies.policy(name);
@@ -251,24 +251,28 @@ impl FakeLimiter {
         }
     }
 
-    fn decide(&self, applied: &LimitCheck, mode: Mode) -> LimitCheck {
+    fn decide(&self, selected: &LimitCheck, mode: Mode) -> LimitCheck {
         let stubs = self
             .stubs
             .lock()
             .unwrap()
-            .get(applied.limit.name())
+            .get(selected.limit.name())
             .copied();
         let (verdict, decided_by) = stubs.unwrap_or_else(|| {
             let mut used = self.used.lock().unwrap();
-            let used = used.entry(applied.key).or_default();
+            let used = used.entry(selected.key).or_default();
             (
-                count(used, applied.rule.capacity(), applied.cost, mode),
+                count(used, selected.rule.capacity(), selected.cost, mode),
                 DecidedBy::Owner,
             )
         });
         let is_charged = verdict.is_allowed() && mode == Mode::Consume;
         LimitCheck {
-            charged: if is_charged { applied.cost } else { Cost::ZERO },
+            charged: if is_charged {
+                selected.cost
+            } else {
+                Cost::ZERO
+            },
             verdict,
             decider: match decided_by {
                 DecidedBy::Owner => Decider::Owner,
@@ -279,7 +283,7 @@ impl FakeLimiter {
             },
             boot: 1,
             degraded: decided_by == DecidedBy::Fallback,
-            ..applied.clone()
+            ..selected.clone()
         }
     }
 }
@@ -342,12 +346,12 @@ impl Limiter for FakeLimiter {
         _now: Nanos,
         request: &CheckRequest<'_>,
     ) -> Result<NowOrLater<Decision>, CheckError> {
-        let mut applied = self.applied(request)?;
-        for check in applied.iter_mut().filter(|_| request.renews) {
+        let mut selected = self.selected(request)?;
+        for check in selected.iter_mut().filter(|_| request.renews) {
             check.rule.lease = check.limit.lease();
         }
         self.started.fetch_add(1, Ordering::Relaxed);
-        let limits = applied.iter().map(|one| self.decide(one, request.mode));
+        let limits = selected.iter().map(|one| self.decide(one, request.mode));
         let decision = Decision::new(
             CheckId {
                 boot: 0xb007,
@@ -396,9 +400,9 @@ impl Limiter for FakeLimiter {
     }
 
     fn refund(&self, _now: Nanos, request: &CheckRequest<'_>) -> Result<Acted, CheckError> {
-        let applied = self.applied(request)?;
+        let selected = self.selected(request)?;
         let mut refunds = self.refunds.lock().unwrap();
-        let adjusted = applied.iter().map(|one| {
+        let adjusted = selected.iter().map(|one| {
             refunds.push((one.limit.name().to_owned(), one.cost.units()));
             AdjustedCounter {
                 limit: one.limit.name().into(),

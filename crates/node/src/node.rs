@@ -112,21 +112,21 @@ impl Node {
         request: &CheckRequest<'_>,
     ) -> Result<NowOrLater<Decision>, CheckError> {
         let selected = self.entry_node.select(now, request);
-        let mut applied = selected.or_else(|error| self.entry_node.excuse(now, request, error))?;
+        let mut limits = selected.or_else(|error| self.entry_node.excuse(now, request, error))?;
         if let Call::Report(status) = request.call {
-            return Ok(self.report_response(now, request, status, applied));
+            return Ok(self.report_response(now, request, status, limits));
         }
         if request.mode == Mode::Consume {
-            for check in &applied {
+            for check in &limits {
                 check.limit.record_call(request.call);
             }
         }
         if request.renews {
-            for check in &mut applied {
+            for check in &mut limits {
                 check.rule.lease = check.limit.lease().filter(|_| self.adjuster.has_leases());
             }
         }
-        let may_ban = may_refusal_ban(&applied, request);
+        let may_ban = may_refusal_ban(&limits, request);
         let start_bans = |checked| {
             if !may_ban {
                 return checked;
@@ -134,7 +134,7 @@ impl Node {
             let deadline = self.entry_node.deadline_for(now, request.caller_timeout);
             count_refusals(checked, &self.adjuster, &self.entry_node, deadline)
         };
-        Ok(self.entry_node.start(now, request, applied, start_bans))
+        Ok(self.entry_node.start(now, request, limits, start_bans))
     }
 
     #[cold]
@@ -143,15 +143,15 @@ impl Node {
         now: Nanos,
         request: &CheckRequest<'_>,
         status: u16,
-        applied: Vec<LimitCheck>,
+        limits: Vec<LimitCheck>,
     ) -> NowOrLater<Decision> {
-        for check in &applied {
+        for check in &limits {
             check.limit.duty(Duty::ReportResponse).record_met();
         }
         let adjuster = Arc::clone(&self.adjuster);
         let entry_node = Arc::clone(&self.entry_node);
         self.entry_node
-            .charge_response(now, request, status, applied, move |limit| {
+            .charge_response(now, request, status, limits, move |limit| {
                 ban_if_exhausted(Arc::clone(&adjuster), Arc::clone(&entry_node), limit)
             })
     }
@@ -416,9 +416,9 @@ impl Node {
 /// Whether a refusal of this check can lead to a ban. A caller that waits for its turn is exempt, because it is
 /// refused while it waits.
 #[inline]
-fn may_refusal_ban(applied: &[LimitCheck], request: &CheckRequest<'_>) -> bool {
+fn may_refusal_ban(limits: &[LimitCheck], request: &CheckRequest<'_>) -> bool {
     let may_ban = |it: &LimitCheck| {
         it.rule.ban.is_some() && (it.limit.bans_for_refusals() || it.limit.counts_responses())
     };
-    applied.iter().any(may_ban) && request.mode == Mode::Consume && request.turn.is_none()
+    limits.iter().any(may_ban) && request.mode == Mode::Consume && request.turn.is_none()
 }

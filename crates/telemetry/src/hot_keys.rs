@@ -104,7 +104,7 @@ struct Ranking {
 /// A check that is selected for sampling, and whose keys have no names yet.
 #[derive(Debug)]
 pub struct Draw {
-    applied: Vec<LimitCheck>,
+    selected: Vec<LimitCheck>,
     weight: u64,
 }
 
@@ -140,7 +140,7 @@ impl Sample {
     /// Names the keys of `named`, which are among `applied`. Builds a name only if `known_name` has none that still fits.
     fn new(
         request: &CheckRequest<'_>,
-        applied: &[LimitCheck],
+        selected: &[LimitCheck],
         named: &[&LimitCheck],
         weight: u64,
         known_name: impl Fn(&LimitCheck) -> Option<Arc<KeyName>>,
@@ -153,7 +153,7 @@ impl Sample {
                 key: check.key,
             })
         };
-        let aliases: Arc<[_]> = applied.iter().filter_map(aliased_key).collect();
+        let aliases: Arc<[_]> = selected.iter().filter_map(aliased_key).collect();
         let name = |check: &LimitCheck| {
             known_name(check)
                 .filter(|name| name.fits(check, attributes, &aliases))
@@ -164,19 +164,19 @@ impl Sample {
     }
 
     /// Names the keys of a check that represents no traffic, in case one is banned.
-    pub fn only_for_bans(request: &CheckRequest<'_>, applied: &[LimitCheck]) -> Box<Self> {
-        let named: SmallVec<_, 2> = applied.iter().collect();
-        Self::new(request, applied, &named, 0, |_| None)
+    pub fn only_for_bans(request: &CheckRequest<'_>, selected: &[LimitCheck]) -> Box<Self> {
+        let named: SmallVec<_, 2> = selected.iter().collect();
+        Self::new(request, selected, &named, 0, |_| None)
     }
 }
 
 impl HotKeys {
     /// Returns a draw if the check with this sequence number is selected.
     #[inline]
-    pub fn draw(&self, number: u64, applied: &[LimitCheck]) -> Option<Draw> {
+    pub fn draw(&self, number: u64, selected: &[LimitCheck]) -> Option<Draw> {
         let weight = self.weight_if_sampled(number)?;
-        let applied = applied.to_vec();
-        Some(Draw { applied, weight })
+        let selected = selected.to_vec();
+        Some(Draw { selected, weight })
     }
 
     /// Names the keys that [`record`](Self::record) may need. Returns `None` if nothing is left to record.
@@ -207,12 +207,12 @@ impl HotKeys {
                 return None;
             }
         } else {
-            named.extend(&draw.applied);
+            named.extend(&draw.selected);
         }
         let known_name = |check: &LimitCheck| self.known_name(check);
         Some(Sample::new(
             request,
-            &draw.applied,
+            &draw.selected,
             &named,
             weight,
             known_name,
@@ -232,14 +232,14 @@ impl HotKeys {
         &self,
         number: u64,
         counter: &DirectCounter<'_>,
-        applied: &LimitCheck,
+        selected: &LimitCheck,
     ) -> Option<Box<Sample>> {
         let weight = self.weight_if_sampled(number)?;
         let name = KeyName {
-            text: counter.describe(&applied.limit),
+            text: counter.describe(&selected.limit),
             ..KeyName::default()
         };
-        let names = SmallVec::from_iter([(applied.key, Arc::new(name))]);
+        let names = SmallVec::from_iter([(selected.key, Arc::new(name))]);
         Some(Box::new(Sample { names, weight }))
     }
 

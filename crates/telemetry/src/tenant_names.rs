@@ -29,10 +29,10 @@ struct Generations {
 
 impl TenantNames {
     /// Notes the tenants of a sampled check or a reservation.
-    pub fn record(&self, now: Nanos, attributes: &Attributes<'_>, applied: &[LimitCheck]) {
+    pub fn record(&self, now: Nanos, attributes: &Attributes<'_>, selected: &[LimitCheck]) {
         for LimitCheck {
             limit, key, tenant, ..
-        } in applied
+        } in selected
         {
             let Some((share, tenant)) = limit.fair_share().zip(*tenant) else {
                 continue;

@@ -261,7 +261,8 @@ impl Counter {
         let in_flight = self.peak(REPLICATION_LAG);
         let in_doubt = failovers(&self.checks) + u64::from(self.has_rollbacks);
         let terms = [
-            self.lost_attempts.saturating_mul(self.selected.cost.units()),
+            self.lost_attempts
+                .saturating_mul(self.selected.cost.units()),
             in_flight.saturating_mul(in_doubt),
             self.tolerance(exact, run),
             self.timing(run),

@@ -87,9 +87,9 @@ impl Engine {
         };
         let policy = self.policies.policy(plan.policy()).ok_or_else(unknown)?;
         let attributes = self.attributes(plan, values);
-        let mut applied = Vec::new();
+        let mut selected = Vec::new();
         let select = |limit, CounterRequest { key, rule, cost }| {
-            applied.push((limit, CounterRequest { key, rule, cost }));
+            selected.push((limit, CounterRequest { key, rule, cost }));
         };
         match policy.select_each(&attributes, cost, Call::Check, select) {
             // A log does not record when a request ended, so concurrency limits are skipped.
@@ -97,7 +97,7 @@ impl Engine {
             other => other?,
         }
         let status = parse_status(Details::new(values).status);
-        let checks = Vec::from_iter(applied.into_iter().filter_map(|(limit, request)| {
+        let checks = Vec::from_iter(selected.into_iter().filter_map(|(limit, request)| {
             Some(LoggedCheck {
                 limit,
                 number: policy

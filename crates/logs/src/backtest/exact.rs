@@ -37,13 +37,13 @@ impl ExactLimiter {
                 limits
                     .iter()
                     .enumerate()
-                    .map(|(number, applied)| LoggedCheck {
-                        limit: &applied.limit,
+                    .map(|(number, selected)| LoggedCheck {
+                        limit: &selected.limit,
                         number,
                         request: CounterRequest {
-                            key: applied.key,
-                            rule: applied.rule,
-                            cost: applied.cost,
+                            key: selected.key,
+                            rule: selected.rule,
+                            cost: selected.cost,
                         },
                         // Fair shares divide a bucket, but do not change its total.
                         tenant: None,

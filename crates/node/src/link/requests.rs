@@ -132,7 +132,7 @@ impl Link {
             mode: check.group.mode,
             is_provisional: check.group.is_provisional,
             requests: u8::try_from(requests.len()).ok()?,
-            way: check.route,
+            route: check.route,
         };
         let retry_of = check.retry_of;
         self.send_request(now, deadline, extended_deadline, retry_of, |writer, id| {

@@ -116,7 +116,7 @@ impl CheckHandler {
         let history = &self.histories.get(server, origin.caller).checks;
         let verdicts = &mut self.verdicts;
         verdicts.clear();
-        let is_relayed = matches!(check.head.way, Route::Relayed { .. });
+        let is_relayed = matches!(check.head.route, Route::Relayed { .. });
         match local.slot_state(check.requests) {
             // This node owns the keys. It has their counters, or has given up waiting for them.
             SlotState::Held | SlotState::Overdue => {
@@ -186,7 +186,7 @@ impl CheckHandler {
             tenants: check.tenants.into(),
             mode: head.mode,
             is_provisional: head.is_provisional,
-            route: head.way,
+            route: head.route,
             origin,
             history: Arc::clone(self.histories.get(server, origin.caller)),
             deadline: batch.now.saturating_add(budget),
@@ -201,7 +201,7 @@ impl CheckHandler {
             return write_reply(out, frame_id, &Reply::TooLate);
         };
         // A peer that asked this node as the owner would soon time out and request another node. Tell it to wait longer.
-        if head.way == Route::Owner {
+        if head.route == Route::Owner {
             frame::put_versioned(out, PENDING_VERSION, frame_id, |body| {
                 put_pending(body);
                 Ok::<(), CodecError>(())
@@ -216,7 +216,7 @@ impl CheckHandler {
 
 /// The origin of a check that arrived on the channel `peer`.
 const fn origin_of(check: IncomingCheck<'_>, peer: Caller) -> Origin {
-    let (caller, number) = match check.head.way {
+    let (caller, number) = match check.head.route {
         // This is the first copy. `Standby` with number 0 means that the peer skipped the unreachable owner.
         Route::Owner | Route::Standby { number: 0, .. } => (peer, check.frame_id),
         // The peer first sent the check to the owner, on another of its channels.

@@ -116,7 +116,7 @@ fn check(requests: u8, shape: u16, given: usize) -> Vec<u8> {
         mode: Mode::Consume,
         is_provisional: false,
         requests,
-        way: Route::Owner,
+        route: Route::Owner,
     };
     let request = PeerRequest::new(shape, KeyHash::from_halves(1, 2), Cost::ONE);
     let mut bytes = Vec::new();
@@ -256,13 +256,13 @@ fn numbered_check(number: u64, key: KeyHash) -> Vec<u8> {
     routed_check(Route::Owner, number, key)
 }
 
-fn routed_check(way: Route, number: u64, key: KeyHash) -> Vec<u8> {
+fn routed_check(route: Route, number: u64, key: KeyHash) -> Vec<u8> {
     let head = CheckHead {
         budget_micros: 5_000_000,
         mode: Mode::Consume,
         is_provisional: false,
         requests: 1,
-        way,
+        route,
     };
     let mut bytes = Vec::new();
     let requests = [PeerRequest::new(0, key, Cost::ONE)];
@@ -329,12 +329,12 @@ async fn inv_one_owner_a_foreign_key_is_not_decided() {
     };
     let key = key(entry, false);
     // A relayed check is not relayed again.
-    let way = Route::Relayed {
+    let route = Route::Relayed {
         boot: other.local.boot,
         link: 7,
         number: 7,
     };
-    let replies = send_on_link(&cluster, 99, &[routed_check(way, 1, key)], 1).await;
+    let replies = send_on_link(&cluster, 99, &[routed_check(route, 1, key)], 1).await;
     let placement = entry.view().placement.fingerprint();
     assert_eq!(reply(&replies[0]), Reply::NotOwner { placement });
     assert_eq!(used(other, key), 0);

@@ -21,7 +21,7 @@ pub struct CheckHead {
     /// How many requests follow, 1 to [`MAX_ASKS`].
     pub requests: u8,
     /// The role in which the receiver is addressed.
-    pub way: Route,
+    pub route: Route,
 }
 
 /// The role in which a node is addressed. `Owner` has the shortest encoding.

@@ -316,14 +316,14 @@ const fn raw_check(head: &CheckHead) -> RawRequest<'static> {
         mode,
         is_provisional,
         requests,
-        way,
+        route,
     } = *head;
     let mode = match mode {
         Mode::Peek => RawMode::Peek,
         Mode::Consume if is_provisional => RawMode::ConsumeProvisionally,
         Mode::Consume => RawMode::Consume,
     };
-    match way {
+    match route {
         Route::Owner => RawRequest::Check {
             budget_micros,
             mode,
@@ -393,8 +393,8 @@ fn take_request(body: &mut &[u8]) -> Result<Option<Request>, CodecError> {
             link,
             number,
         } => {
-            let way = Route::Relayed { boot, link, number };
-            return check_head((budget_micros, mode, requests), way);
+            let route = Route::Relayed { boot, link, number };
+            return check_head((budget_micros, mode, requests), route);
         }
         RawRequest::Adjust(adjustment) => Request::Adjust(adjustment.into()),
         RawRequest::Read(request) => Request::Read(request),
@@ -445,7 +445,7 @@ fn take_tagged(body: &mut &[u8]) -> Result<Option<Request>, CodecError> {
 #[inline]
 fn check_head(
     (budget_micros, mode, requests): (u32, RawMode, u8),
-    way: Route,
+    route: Route,
 ) -> Result<Option<Request>, CodecError> {
     if requests == 0 || usize::from(requests) > MAX_ASKS {
         return Err(CodecError::Malformed);
@@ -458,7 +458,7 @@ fn check_head(
         },
         is_provisional: matches!(mode, RawMode::ConsumeProvisionally),
         requests,
-        way,
+        route,
     })))
 }
 

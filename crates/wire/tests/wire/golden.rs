@@ -217,7 +217,7 @@ fn a_check_between_peers() {
         mode: Mode::Peek,
         is_provisional: false,
         requests: 2,
-        way: Route::Owner,
+        route: Route::Owner,
     };
     check(head, &format!("02 fb204e 01 02 {ASK} {ASK}"));
     let consuming = CheckHead {
@@ -232,13 +232,13 @@ fn a_check_between_peers() {
     check(provisional, &format!("02 fb204e 02 02 {ASK} {ASK}"));
     let (link, number) = (3, 300);
     let standby = CheckHead {
-        way: Route::Standby { link, number },
+        route: Route::Standby { link, number },
         ..head
     };
     check(standby, &format!("06 fb204e 01 02 03 fb2c01 {ASK} {ASK}"));
     let boot = BootId(250);
     let relayed = CheckHead {
-        way: Route::Relayed { boot, link, number },
+        route: Route::Relayed { boot, link, number },
         ..head
     };
     check(

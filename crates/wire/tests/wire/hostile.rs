@@ -98,7 +98,7 @@ fn relayed() -> CheckHead {
         mode: Mode::Consume,
         is_provisional: false,
         requests: 1,
-        way: Route::Relayed { boot, link, number },
+        route: Route::Relayed { boot, link, number },
     }
 }
 
@@ -301,7 +301,7 @@ fn the_check_path_allocates_nothing() {
         mode: Mode::Consume,
         is_provisional: false,
         requests: 1,
-        way: Route::Owner,
+        route: Route::Owner,
     };
     let mut out = Vec::with_capacity(4096);
     let memory = measure(|| {

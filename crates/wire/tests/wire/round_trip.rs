@@ -113,7 +113,7 @@ fn change() -> impl Strategy<Value = Change> {
     ]
 }
 
-fn way() -> impl Strategy<Value = Route> {
+fn route() -> impl Strategy<Value = Route> {
     prop_oneof![
         Just(Route::Owner),
         any::<(u64, u64)>().prop_map(|(link, number)| Route::Standby { link, number }),
@@ -304,12 +304,12 @@ proptest! {
 
     #[test]
     fn checks_of_peers(
-        budget_micros: u32, peek: bool, is_part: bool, way in way(), requests in vec(peer_request(), 1..=64),
+        budget_micros: u32, peek: bool, is_part: bool, route in route(), requests in vec(peer_request(), 1..=64),
     ) {
         let mode = if peek { Mode::Peek } else { Mode::Consume };
         let asked = requests.len().try_into().unwrap();
         let is_provisional = is_part && !peek;
-        let head = CheckHead { budget_micros, mode, is_provisional, requests: asked, way };
+        let head = CheckHead { budget_micros, mode, is_provisional, requests: asked, route };
         let mut body = Vec::new();
         put_check(&mut body, &head, requests.iter().copied()).unwrap();
         let body = &mut &*body;
