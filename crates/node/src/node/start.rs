@@ -150,11 +150,8 @@ struct Network {
 
 /// The state that the services of the data plane share.
 struct SharedState {
-    control: Control,
-    routes: Arc<RouteTable>,
-    local: Arc<LocalNode>,
-    fallback: Arc<FallbackCounters>,
-    statuses: Arc<StatusBoard>,
+    /// Has the local node, the routes, the fallback counters, the statuses and the control task.
+    adjuster: Arc<Adjuster>,
     operator_state: Arc<OperatorState>,
     spans: Arc<Spans>,
     traffic: Arc<Traffic>,
@@ -209,10 +206,10 @@ impl NodeSetup {
     ) -> Result<Node, SpecError> {
         let config = &self.config;
         let shared = self.build_shared_state(boot, &policies, &network)?;
-        let adjuster = Arc::new(shared.adjuster());
         let replication = Arc::new(shared.replication_driver());
-        let entry_node = Arc::new(shared.entry_node(config, Arc::clone(&policies), &adjuster));
-        let server = Arc::new(shared.peer_server(config, &policies, &adjuster, &entry_node));
+        let entry_node = Arc::new(shared.entry_node(config, Arc::clone(&policies)));
+        let server = Arc::new(shared.peer_server(config, &policies, &entry_node));
+        let adjuster = shared.adjuster;
         Ok(Node {
             actions: Arc::new(Actions::new(config, &entry_node, &adjuster)?),
             direct_counters: Arc::new(DirectCounters::new(config, &entry_node, &adjuster)?),
@@ -222,9 +219,9 @@ impl NodeSetup {
             clients: Mutex::new(network.clients),
             control: network.control,
             routes: network.routes,
-            local: shared.local,
-            fallback: shared.fallback,
-            statuses: shared.statuses,
+            local: Arc::clone(&adjuster.local),
+            fallback: Arc::clone(&adjuster.router.fallback_counters),
+            statuses: Arc::clone(&adjuster.router.statuses),
             operator_state: shared.operator_state,
             traffic: shared.traffic,
             memory: parking_lot::Mutex::default(),
@@ -258,7 +255,6 @@ impl NodeSetup {
         local.store.set_limit_worths(limit_worths(policies));
         // A node with no seed nodes to join is already active, and must be able to decide its first check.
         local.handle_view(&network.control.view());
-        let fallback = Arc::new(FallbackCounters::new(store_config));
         let spans = Spans::new(self.surroundings.spans.clone(), clock.clone(), boot.0);
         let statuses = Arc::new(StatusBoard::new(
             network.control.view().identity.clone(),
@@ -268,12 +264,20 @@ impl NodeSetup {
         let overrides = OverrideIndex::new(Arc::clone(policies), config.hash_key)?;
         let routes = Arc::clone(&network.routes);
         let operator_state = OperatorState::new(overrides, &local, routes, Arc::clone(&statuses));
-        Ok(SharedState {
+        let router = AdjustmentRouter {
+            local: Arc::clone(&local),
+            fallback_counters: Arc::new(FallbackCounters::new(store_config)),
             control: network.control.clone(),
-            routes: Arc::clone(&network.routes),
-            local,
-            fallback,
             statuses,
+        };
+        let adjuster = Adjuster {
+            backlog: Arc::clone(&local.backlog),
+            local,
+            routes: Arc::clone(&network.routes),
+            router: Arc::new(router),
+        };
+        Ok(SharedState {
+            adjuster: Arc::new(adjuster),
             operator_state: Arc::new(operator_state),
             spans: Arc::new(spans),
             traffic: Arc::new(Traffic::new(clock.now())),
@@ -286,20 +290,25 @@ impl SharedState {
         &self,
         config: &NodeConfig,
         policies: &Policies,
-        adjuster: &Adjuster,
         entry_node: &EntryNode,
     ) -> PeerServer {
+        let Adjuster {
+            local,
+            routes,
+            router,
+            ..
+        } = &*self.adjuster;
         PeerServer {
-            router: Arc::downgrade(&adjuster.router),
+            router: Arc::downgrade(router),
             checks: Arc::downgrade(&entry_node.context),
-            statuses: Arc::clone(&self.statuses),
-            introductions: self.control.introductions(),
-            local: Arc::clone(&self.local),
+            statuses: Arc::clone(&router.statuses),
+            introductions: router.control.introductions(),
+            local: Arc::clone(local),
             cluster: config.cluster.clone(),
             cluster_fingerprint: cluster_fingerprint(&config.cluster, &config.hash_key),
             policies_fingerprint: AtomicU64::new(policies.fingerprint()),
-            view: self.control.views(),
-            routes: Arc::clone(&self.routes),
+            view: router.control.views(),
+            routes: Arc::clone(routes),
             operator_state: Arc::clone(&self.operator_state),
             callers: Callers::new(config.timeouts.check_deadline),
             spans: Arc::clone(&self.spans),
@@ -308,42 +317,28 @@ impl SharedState {
         }
     }
 
-    fn adjuster(&self) -> Adjuster {
-        let router = AdjustmentRouter {
-            local: Arc::clone(&self.local),
-            fallback_counters: Arc::clone(&self.fallback),
-            control: self.control.clone(),
-            statuses: Arc::clone(&self.statuses),
-        };
-        Adjuster {
-            backlog: Arc::clone(&self.local.backlog),
-            local: Arc::clone(&self.local),
-            routes: Arc::clone(&self.routes),
-            router: Arc::new(router),
-        }
-    }
-
     fn replication_driver(&self) -> ReplicationDriver {
+        let Adjuster {
+            local,
+            routes,
+            router,
+            ..
+        } = &*self.adjuster;
         ReplicationDriver {
-            local: Arc::clone(&self.local),
-            fallback_counters: Arc::clone(&self.fallback),
-            statuses: Arc::clone(&self.statuses),
-            routes: Arc::clone(&self.routes),
-            control: self.control.clone(),
+            local: Arc::clone(local),
+            fallback_counters: Arc::clone(&router.fallback_counters),
+            statuses: Arc::clone(&router.statuses),
+            routes: Arc::clone(routes),
+            control: router.control.clone(),
         }
     }
 
-    fn entry_node(
-        &self,
-        config: &NodeConfig,
-        policies: Arc<Policies>,
-        adjuster: &Adjuster,
-    ) -> EntryNode {
-        let router = Arc::clone(&adjuster.router);
+    fn entry_node(&self, config: &NodeConfig, policies: Arc<Policies>) -> EntryNode {
+        let Adjuster { routes, router, .. } = &*self.adjuster;
         EntryNode::new(
             CheckContext::new(
-                router,
-                Arc::clone(&self.routes),
+                Arc::clone(router),
+                Arc::clone(routes),
                 config.timeouts,
                 Arc::clone(&self.traffic),
             ),

@@ -136,10 +136,9 @@ impl Voters {
         let present = self.quorum.present_count(now);
         let missing = self.unreachable_voters(now).len();
         self.cluster_size = self.cluster_size.clamp(present, present + missing);
-        let is_dns_complete = self.cluster_size <= discovery.dns_complete_up_to;
         let has_lost_address = |id: &NodeId| {
             self.addresses.get(id).is_some_and(|address| {
-                (is_dns_complete && discovery.delisted.contains(address))
+                discovery.is_delisted(address, self.cluster_size)
                     || is_address_reused(view, id, *address)
             })
         };

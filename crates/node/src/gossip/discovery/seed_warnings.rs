@@ -33,9 +33,9 @@ pub(crate) struct DiscoveryReport {
     /// The dialled addresses that have never been members, and have not responded within their grace period.
     pub(crate) never_responded: BTreeSet<SocketAddr>,
     /// The addresses that have left the seeds' DNS answers. A down member at such an address was removed on purpose.
-    pub(crate) delisted: BTreeSet<SocketAddr>,
+    delisted: BTreeSet<SocketAddr>,
     /// In a cluster of more nodes than this, the DNS answers may be partial, and `delisted` means nothing.
-    pub(crate) dns_complete_up_to: usize,
+    dns_complete_up_to: usize,
     /// Whether this node cannot finish joining, because its seeds refuse it or another process has its id.
     pub(crate) is_refused: bool,
     /// Whether this node is alone and a seed refuses it. This can also be true after it has finished joining.
@@ -44,6 +44,11 @@ pub(crate) struct DiscoveryReport {
 }
 
 impl DiscoveryReport {
+    /// Whether `address` has left DNS answers that have room for a cluster of this size.
+    pub(crate) fn is_delisted(&self, address: &SocketAddr, cluster_size: usize) -> bool {
+        cluster_size <= self.dns_complete_up_to && self.delisted.contains(address)
+    }
+
     pub(super) fn new(
         now: Nanos,
         rounds: &Rounds,
