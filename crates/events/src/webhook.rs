@@ -37,7 +37,7 @@ use super::{
     status::DropReason,
 };
 
-/// Release 0.4.0 posts each file as one body of at most 512 KiB.
+/// Keeps each file of the spool under 512 KiB.
 pub(super) const SPOOL_FILE_BYTES: u64 = (512 << 10) - 1;
 const MAX_BODY_BYTES: usize = (64 << 10) - 1;
 /// A receiver that responds with 413 to an event of this size is misconfigured, so the event is kept.

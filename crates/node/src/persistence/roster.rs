@@ -11,8 +11,8 @@ use std::borrow::Cow;
 use tollgate_cluster::Placement;
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::{
-    identity::{BootId, Phase, ZoneId},
-    replica::saved::{Manifest, Record, SavedMember},
+    identity::Phase,
+    replica::saved::{Manifest, Record, SavedMember, ZoneRecord},
 };
 
 use crate::{owner::LocalNode, persistence_state::Journal, view::View};
@@ -104,44 +104,5 @@ impl RosterReader {
         let is_from_same_process = |ZoneRecord(zones): &ZoneRecord| zones.boot == manifest.boot;
         let zones = self.pending_zones.take().filter(is_from_same_process);
         self.latest = Some(Roster { manifest, zones });
-    }
-}
-
-/// The members' zones, stored as an extra manifest. Each member's `boot` field, normally the id of its process, holds
-/// the hash of its zone instead. The manifest's own `boot` is real, and pairs it with the manifest that follows.
-///
-/// The log format has no record for zones, and a new kind of record would prevent a downgrade. An older release keeps
-/// only the last manifest that it reads, which is the real one.
-#[derive(Clone, Debug)]
-struct ZoneRecord(Manifest);
-
-impl ZoneRecord {
-    /// The `saved_at_ms` that distinguishes this record from a real manifest.
-    const MARKER: u64 = 0;
-
-    /// Returns `None` if no member of `manifest` has a zone.
-    fn encode(manifest: &Manifest, zone_of: impl Fn(&NodeId) -> Option<ZoneId>) -> Option<Self> {
-        let mut members = Vec::new();
-        for member in &manifest.members {
-            if let Some(zone) = zone_of(&member.node) {
-                members.push(SavedMember {
-                    boot: BootId(zone.hash()),
-                    ..member.clone()
-                });
-            }
-        }
-        if members.is_empty() {
-            return None;
-        }
-        Some(Self(Manifest {
-            boot: manifest.boot,
-            saved_at_ms: Self::MARKER,
-            members,
-        }))
-    }
-
-    fn zone_of(&self, node: &NodeId) -> Option<ZoneId> {
-        let member = self.0.members.iter().find(|it| it.node == *node)?;
-        Some(ZoneId::new(member.boot.0))
     }
 }

@@ -70,8 +70,7 @@ impl Store {
     }
 }
 
-/// Whether a series has the fingerprints of one slot's used receipts. Releases before 0.7.0 refuse such a series,
-/// because no counts are ever sent under its writer id.
+/// Whether a series has the fingerprints of one slot's used receipts. No counts are ever sent under its writer id.
 #[must_use]
 pub fn is_packed_receipts(series: &Series) -> bool {
     series.writer.number() == BASELINE_WRITER

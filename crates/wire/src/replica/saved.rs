@@ -2,13 +2,15 @@
 //!
 //! Both layouts are stored formats: see `docs/internals/stored-format.md`.
 
+mod extensions;
+
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
-use tollgate_limit::{
-    Body, CounterKind, LimitId, Nanos, NodeId, Series, SeriesWords, SlotSet, WriterId,
-};
+use tollgate_limit::{Nanos, NodeId, Series, SlotSet};
 
+pub use self::extensions::ZoneRecord;
+use self::extensions::{put_limit, restore_hints, take_limit, with_hints_apart};
 use super::{
     batch::{put_batch, read_batch},
     slots::{put_slots, read_slots},
@@ -25,7 +27,6 @@ pub const MAX_DEPARTURES: usize = 512;
 /// The most boots in [`Departure::lost_with`].
 pub const MAX_LOST_WITH: usize = 64;
 const MAX_MEMBERS: usize = 4_096;
-const HINTS_WRITER: WriterId = WriterId::new(u64::MAX);
 
 /// When a record was made.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -181,67 +182,6 @@ impl Record<'_> {
         };
         Ok((at, record))
     }
-}
-
-/// Moves the hints of sliding windows to one more series, so that a rollback keeps the counts. Its writer id is reserved,
-/// so 0.10.0 skips that series.
-fn with_hints_apart(batch: &[Series]) -> Cow<'_, [Series]> {
-    if batch.iter().all(|series| series.hinted_slices().is_none()) {
-        return Cow::Borrowed(batch);
-    }
-    let mut batch = batch.to_vec();
-    let words: SeriesWords = batch.iter_mut().flat_map(Series::take_hints).collect();
-    if let Some(key) = batch.first().map(|series| series.key)
-        && !words.is_empty()
-    {
-        batch.push(Series {
-            key,
-            counter: CounterKind::Ban,
-            writer: HINTS_WRITER,
-            version: 0,
-            clock: 0,
-            body: Body::Counts {
-                seen: 0,
-                latest: Nanos::ZERO,
-                words,
-            },
-        });
-    }
-    Cow::Owned(batch)
-}
-
-/// Undoes [`with_hints_apart`].
-fn restore_hints(batch: &mut Vec<Series>) {
-    let last = batch.pop_if(|last| (last.counter, last.writer) == (CounterKind::Ban, HINTS_WRITER));
-    if let Some(Body::Counts { words, .. }) = last.map(|series| series.body) {
-        let hints = &mut words.into_iter();
-        batch
-            .iter_mut()
-            .for_each(|series| series.restore_hints(hints));
-    }
-}
-
-/// Appends the limit of a batch, if all its series have the same. Releases before 0.7.0 read these bytes as an empty
-/// batch from before their last record, and ignore it. A new kind of record would cost a rollback the whole block.
-fn put_limit(out: &mut Vec<u8>, batch: &[Series]) -> Result<(), CodecError> {
-    let mut limits = batch.iter().map(|series| series.key.limit());
-    match limits.next() {
-        Some(limit) if limit != LimitId::UNKNOWN && limits.all(|other| other == limit) => {
-            codec::put(out, &(0_u64, limit.0, Kind::Series, 0_usize))
-        }
-        Some(_) | None => Ok(()),
-    }
-}
-
-/// Takes what [`put_limit`] wrote, if it comes next.
-fn take_limit(block: &mut &[u8]) -> Option<LimitId> {
-    let mut rest = *block;
-    let Ok((0_u64, limit @ 1.., Kind::Series, 0_usize)) = codec::take::<(_, u32, _, _)>(&mut rest)
-    else {
-        return None;
-    };
-    *block = rest;
-    Some(LimitId(limit))
 }
 
 impl Status {

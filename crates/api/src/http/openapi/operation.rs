@@ -318,9 +318,7 @@ fn problem(status: u16, route: &Route) -> Response {
             "The key has an override that lasts longer, or the cluster has the maximum number of overrides."
         }
         409 if route.path == "/v1/overrides/remove" => "The key matches several overrides.",
-        409 if route.path == "/v1/pause" => {
-            "Only from a node of 0.10.0: a member would ignore the pause."
-        }
+        409 if route.path == "/v1/pause" => "No node sends this for a pause.",
         400 => "The body, a parameter or a field is invalid. Nothing was changed.",
         401 => "The bearer token is missing or invalid, or does not open this endpoint.",
         403 if is_envoy => {
