@@ -56,24 +56,36 @@ const IDLE_WAIT: Nanos = Nanos::from_millis(5_000);
 /// The periodic work of replication and handoff.
 #[derive(Debug)]
 pub(crate) struct ReplicationDriver {
-    pub(crate) local: Arc<LocalNode>,
-    pub(crate) fallback_counters: Arc<FallbackCounters>,
-    pub(crate) routes: Arc<RouteTable>,
-    pub(crate) statuses: Arc<StatusBoard>,
-    pub(crate) control: Control,
+    fallback_counters: Arc<FallbackCounters>,
+    routes: Arc<RouteTable>,
+    statuses: Arc<StatusBoard>,
+    control: Control,
 }
 
 impl ReplicationDriver {
+    pub(crate) const fn new(
+        fallback_counters: Arc<FallbackCounters>,
+        routes: Arc<RouteTable>,
+        statuses: Arc<StatusBoard>,
+        control: Control,
+    ) -> Self {
+        Self {
+            fallback_counters,
+            routes,
+            statuses,
+            control,
+        }
+    }
+
     /// Queues changes and reports for sending, with `buffer` as scratch space. Returns whether more changes wait.
-    pub(crate) fn send(&self, buffer: &mut Vec<Series>) -> bool {
-        let has_more = self.publish_changes(buffer);
-        self.send_reports();
+    pub(crate) fn send(&self, local: &LocalNode, buffer: &mut Vec<Series>) -> bool {
+        let has_more = Self::publish_changes(local, buffer);
+        self.send_reports(local);
         has_more
     }
 
     /// Queues changed counters for the peers that replicate them. Returns whether more are waiting.
-    fn publish_changes(&self, series: &mut Vec<Series>) -> bool {
-        let local = &*self.local;
+    fn publish_changes(local: &LocalNode, series: &mut Vec<Series>) -> bool {
         for _ in 0..MAX_BATCHES {
             let (store, now) = (&local.store, local.clock.now());
             series.clear();
@@ -93,8 +105,8 @@ impl ReplicationDriver {
     }
 
     /// Builds and queues the reports that the scheduler has ready.
-    fn send_reports(&self) {
-        let (local, routes) = (&*self.local, self.routes.load());
+    fn send_reports(&self, local: &LocalNode) {
+        let routes = self.routes.load();
         let now = local.clock.now();
         if self.fallback_counters.is_in_use() && !local.may_be_replaced(now) {
             let is_held = |slot| local.slot_states.holds(slot);
@@ -103,13 +115,15 @@ impl ReplicationDriver {
         let mut scheduler = local.unreported.reports();
         for _ in 0..MAX_REPORTS_PER_CALL {
             let Some(mut report) =
-                scheduler.poll_report(now, |slot| self.destination(now, &routes, slot))
+                scheduler.poll_report(now, |slot| Self::destination(local, now, &routes, slot))
             else {
                 return;
             };
-            let withdrawn = self.withdraw(now, &mut report);
+            let withdrawn = self.withdraw(local, now, &mut report);
             match report.to.clone() {
-                Some(owner) => self.send_to_peer(now, &mut scheduler, &owner, report, withdrawn),
+                Some(owner) => {
+                    Self::send_to_peer(local, now, &mut scheduler, &owner, report, withdrawn);
+                }
                 // This node has become the owner itself, so its own store gets the counts.
                 None => {
                     local.replicator.restore(&local.store, now, &report.slots);
@@ -122,8 +136,8 @@ impl ReplicationDriver {
     }
 
     /// Withdraws the fallback counts of a report's slots. The result includes the series of failed earlier attempts.
-    fn withdraw(&self, now: Nanos, report: &mut Report) -> Vec<Series> {
-        let (unreported, fallback) = (&self.local.unreported, &self.fallback_counters);
+    fn withdraw(&self, local: &LocalNode, now: Nanos, report: &mut Report) -> Vec<Series> {
+        let (unreported, fallback) = (&local.unreported, &self.fallback_counters);
         let mut withdrawn = std::mem::take(&mut report.kept);
         // While this node is cut off from the majority, some fallback counters are still enforcing limits. Skip their
         // slots. `unreported` schedules those again once the majority is back.
@@ -136,14 +150,13 @@ impl ReplicationDriver {
 
     /// Queues a report of the `withdrawn` series, and of the counts in the other two places.
     fn send_to_peer(
-        &self,
+        local: &LocalNode,
         now: Nanos,
         scheduler: &mut ReportScheduler,
         owner: &NodeId,
         report: Report,
         withdrawn: Vec<Series>,
     ) {
-        let local = &*self.local;
         let Some(queue) = local.replicator.order_queue(owner) else {
             scheduler.handle_unsent(now, &report, withdrawn);
             return;
@@ -162,8 +175,7 @@ impl ReplicationDriver {
         }
     }
 
-    fn destination(&self, now: Nanos, routes: &Routes, slot: SlotId) -> ReportTo {
-        let local = &*self.local;
+    fn destination(local: &LocalNode, now: Nanos, routes: &Routes, slot: SlotId) -> ReportTo {
         let replicator = &local.replicator;
         let has_room = |peer| replicator.order_queue(peer).is_some_and(|it| it.has_room());
         match local.target(routes, slot) {
@@ -182,8 +194,7 @@ impl ReplicationDriver {
     }
 
     /// Allows [`send`](Self::send) to report the fallback counters that have waited long enough. Called once a second.
-    pub(crate) fn review_unreported(&self) {
-        let local = &*self.local;
+    pub(crate) fn review_unreported(local: &LocalNode) {
         local.unreported.review(local.degradation.is_minority());
         // The handoff state machine drops unused replicas. Tell it which ones have yet to be reported.
         if let Some(slots) = local.unreported.poll_due_slots() {
@@ -192,10 +203,9 @@ impl ReplicationDriver {
     }
 
     /// Fires the timeouts of the handoff state machine and activates a joining node, until the driver is dropped.
-    pub(crate) async fn run_handoff_timer(driver: Weak<Self>) {
+    pub(crate) async fn run_handoff_timer(driver: Weak<Self>, local: Arc<LocalNode>) {
         while let Some(driver) = driver.upgrade() {
-            driver.activate_if_ready();
-            let local = Arc::clone(&driver.local);
+            driver.activate_if_ready(&local);
             local.handoff.set_backoff(local.activity.retry_delay());
             drop(driver);
             let idle_until = local.clock.now().saturating_add(IDLE_WAIT);
@@ -219,19 +229,15 @@ impl ReplicationDriver {
     }
 
     /// Lets a joining node become active, and so own slots, once it has replicas of them and every member can reach it.
-    fn activate_if_ready(&self) {
+    fn activate_if_ready(&self, local: &LocalNode) {
         let view = self.control.view();
-        if view.phase() != Phase::Joining || !self.local.handoff.is_warm_for(&view) {
+        if view.phase() != Phase::Joining || !local.handoff.is_warm_for(&view) {
             return;
         }
         // A member's status message proves that the member is connected, and so can send checks here. If no member is
         // active, no slot has an owner at all, and this node does not wait for that proof.
         let is_none_active = view.placement.members().is_empty();
-        let may_get_tokens = || {
-            self.local
-                .handoff
-                .read_tokens(|tokens| tokens.is_known_to_all())
-        };
+        let may_get_tokens = || local.handoff.read_tokens(|tokens| tokens.is_known_to_all());
         if is_none_active || (self.statuses.has_heard_from_all(&view) && may_get_tokens()) {
             // The membership task then makes this node active, unless the view has changed meanwhile.
             self.control.report_counters_received(&view);

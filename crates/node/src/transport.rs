@@ -22,11 +22,7 @@ pub(crate) mod tls_config;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, atomic::AtomicU64},
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use quinn::{Connection, ConnectionError, Endpoint, TransportErrorCode};
 use thiserror::Error;
@@ -39,7 +35,6 @@ use tollgate_wire::{
 };
 
 use self::{
-    authentication::Acceptor,
     close::CloseCode,
     tls_config::{TlsConfigs, TlsError},
 };
@@ -146,7 +141,8 @@ impl Transport {
             node: credentials.node().clone(),
             dial_name: dial_name(rng_seed),
         });
-        let accepted = transport.spawn_acceptor(client_policy, credentials, clock);
+        let accepted =
+            authentication::spawn_acceptor(&transport, client_policy, credentials, clock);
         Ok((transport, accepted))
     }
 
@@ -256,39 +252,6 @@ impl Transport {
         let handshake = self.activity.patient_timeout(CONNECT_TIMEOUT, connecting);
         let connection = handshake.await.map_err(|_elapsed| DialError::TimedOut)??;
         authentication::identify_dialled(connection, &self.node, expected).await
-    }
-
-    fn spawn_acceptor(
-        &self,
-        client_policy: Clients,
-        credentials: &Credentials,
-        clock: &TokioClock,
-    ) -> Accepted {
-        let (peers_tx, peers) = mpsc::channel(ACCEPT_QUEUE);
-        let (gossip_tx, gossip) = mpsc::channel(ACCEPT_QUEUE);
-        let (clients_tx, clients) = mpsc::channel(ACCEPT_QUEUE);
-        let acceptor = Acceptor {
-            activity: Arc::clone(&self.activity),
-            cluster: self.cluster.clone(),
-            node: self.node.clone(),
-            dial_name: self.dial_name.clone(),
-            connection_id_key: quic_settings::connection_id_key(credentials),
-            client_policy,
-            max_connection_age: self.max_connection_age,
-            accepted: AtomicU64::new(0),
-            peers: peers_tx,
-            gossip: gossip_tx,
-            clients: clients_tx,
-            http3: Arc::clone(&self.tls.http3),
-            log: refusal_log::RefusalLog::new(clock.clone()),
-        };
-        let accepting = authentication::run(self.endpoint.clone(), Arc::new(acceptor));
-        tokio::spawn(self.activity.tasks.watch("QUIC listener", accepting));
-        Accepted {
-            peers,
-            gossip,
-            clients,
-        }
     }
 }
 

@@ -19,7 +19,7 @@ use super::{
     settled_cluster::ClusterStateTracker,
     stall_tracker::StallTracker,
 };
-use crate::clock::Clock as _;
+use crate::{clock::Clock as _, replication::ReplicationDriver};
 
 /// While the owner of a key is unreachable, this node counts in its place. It tries this often to report those counts.
 const REPORT_INTERVAL: Nanos = Nanos::from_millis(1_000);
@@ -117,7 +117,7 @@ impl Maintenance {
     fn send_counters(&mut self, node: &Node, now: Nanos) -> Option<Nanos> {
         if now >= self.next_report {
             self.next_report = now.saturating_add(REPORT_INTERVAL);
-            node.replication.review_unreported();
+            ReplicationDriver::review_unreported(&node.local);
         }
         let has_counter_changed = node.local.activity.take_counter_changed();
         if has_counter_changed {
@@ -131,7 +131,7 @@ impl Maintenance {
         // A node without peers is stable as soon as it has restored its counters, so do not wait for a full run.
         self.cluster_state.update_if_alone(node, now);
         node.local.store.gather_due(now);
-        has_work_left |= node.replication.send(&mut self.send_buffer);
+        has_work_left |= node.replication.send(&node.local, &mut self.send_buffer);
 
         if has_counter_changed || !node.local.unreported.reports().is_all_acknowledged() {
             self.schedule.mark_busy(now);

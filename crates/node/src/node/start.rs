@@ -318,19 +318,13 @@ impl SharedState {
     }
 
     fn replication_driver(&self) -> ReplicationDriver {
-        let Adjuster {
-            local,
-            routes,
-            router,
-            ..
-        } = &*self.adjuster;
-        ReplicationDriver {
-            local: Arc::clone(local),
-            fallback_counters: Arc::clone(&router.fallback_counters),
-            statuses: Arc::clone(&router.statuses),
-            routes: Arc::clone(routes),
-            control: router.control.clone(),
-        }
+        let Adjuster { routes, router, .. } = &*self.adjuster;
+        ReplicationDriver::new(
+            Arc::clone(&router.fallback_counters),
+            Arc::clone(routes),
+            Arc::clone(&router.statuses),
+            router.control.clone(),
+        )
     }
 
     fn entry_node(&self, config: &NodeConfig, policies: Arc<Policies>) -> EntryNode {
@@ -401,7 +395,10 @@ fn spawn_tasks(node: &Arc<Node>, rng_seed: u64, peers: mpsc::Receiver<NodeConnec
     tokio::spawn(tasks.watch("adjustments", Adjuster::run(Arc::downgrade(&node.adjuster))));
     let maintaining = maintenance::run(Arc::downgrade(node), rng_seed);
     tokio::spawn(tasks.watch("maintenance", join(maintaining, following).map(drop)));
-    let handoff_timer = ReplicationDriver::run_handoff_timer(Arc::downgrade(&node.replication));
+    let handoff_timer = ReplicationDriver::run_handoff_timer(
+        Arc::downgrade(&node.replication),
+        Arc::clone(&node.local),
+    );
     tokio::spawn(tasks.watch("handoff", handoff_timer));
 }
 

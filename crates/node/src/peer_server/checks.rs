@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tollgate_cluster::SlotState;
-use tollgate_limit::{CounterRequest, DecidedBy, Nanos, NodeId, Tenant, TraceContext, Verdict};
+use tollgate_limit::{CounterRequest, DecidedBy, NodeId, Tenant, TraceContext, Verdict};
 use tollgate_wire::{
     CodecError, frame,
     peer::{Attribution, CheckHead, PENDING_VERSION, Reply, Route, put_pending, put_verdicts},
@@ -178,26 +178,14 @@ impl CheckHandler {
         out: &mut Vec<u8>,
     ) -> Result<(), StreamError> {
         let (server, frame_id, head) = (batch.server, check.frame_id, check.head);
-        let budget = Nanos::new(u64::from(head.budget_micros) * 1000);
-        let deferred = DeferredCheck {
-            server: Arc::clone(server),
-            sender: self.peer.clone(),
-            requests: check.requests.into(),
-            tenants: check.tenants.into(),
-            mode: head.mode,
-            is_provisional: head.is_provisional,
-            route: head.route,
-            origin,
-            history: Arc::clone(self.histories.get(server, origin.caller)),
-            deadline: batch.now.saturating_add(budget),
-            has_outlived_link: batch.has_outlived_link,
-            span: self.begin_span(batch, frame_id),
-        };
+        let history = Arc::clone(self.histories.get(server, origin.caller));
+        let span = self.begin_span(batch, frame_id);
         let outbox = self.outbox.get_or_insert_with(|| Arc::new(Outbox::new()));
         let Some(ticket) = outbox.reserve() else {
             // Too many checks are deferred. `TooLate` is the reply that means "not charged, so ask another node".
-            let history = &deferred.history.checks;
-            history.reject(&server.local, batch.now, origin.number);
+            history
+                .checks
+                .reject(&server.local, batch.now, origin.number);
             return write_reply(out, frame_id, &Reply::TooLate);
         };
         // A peer that asked this node as the owner would soon time out and request another node. Tell it to wait longer.
@@ -207,6 +195,7 @@ impl CheckHandler {
                 Ok::<(), CodecError>(())
             })?;
         }
+        let deferred = DeferredCheck::new(batch, check, self.peer.clone(), origin, history, span);
         // `main_runtime` has a single thread, so tasks start in the order of their checks.
         let task = deferred.respond(Arc::clone(outbox), ticket, frame_id);
         server.main_runtime.spawn(task);

@@ -32,7 +32,8 @@ use tollgate_wire::{
 use super::{
     PeerServer,
     check_dedup::{Arrival, CallerHistory, Origin, Undecided},
-    checks::{Outbox, Ticket},
+    checks::{IncomingCheck, Outbox, Ticket},
+    stream::Batch,
 };
 use crate::{
     clock::Clock as _,
@@ -48,26 +49,26 @@ type Verdicts = SmallVec<Verdict, 1>;
 /// A check that is answered later than the requests that arrived with it.
 #[derive(Debug)]
 pub(super) struct DeferredCheck {
-    pub(super) server: Arc<PeerServer>,
+    server: Arc<PeerServer>,
     /// The node from which the check arrived, which may have relayed it.
-    pub(super) sender: NodeId,
-    pub(super) requests: SmallVec<CounterRequest, 2>,
-    pub(super) tenants: Tenants,
-    pub(super) mode: Mode,
+    sender: NodeId,
+    requests: SmallVec<CounterRequest, 2>,
+    tenants: Tenants,
+    mode: Mode,
     /// Whether other limits of the check are decided elsewhere, so that this charge may be rolled back.
-    pub(super) is_provisional: bool,
+    is_provisional: bool,
     /// The role in which this node is asked.
-    pub(super) route: Route,
+    route: Route,
     /// The link that first sent the check, and the check's number on it. All copies of a check have the same origin.
-    pub(super) origin: Origin,
+    origin: Origin,
     /// The recent requests from that origin, for deduplication.
-    pub(super) history: Arc<CallerHistory>,
+    history: Arc<CallerHistory>,
     /// When the sender stops waiting.
-    pub(super) deadline: Nanos,
+    deadline: Nanos,
     /// Whether the check may have waited through a pause so long that its sender has declared this node down. The
     /// sender could then not roll back a late charge.
-    pub(super) has_outlived_link: bool,
-    pub(super) span: Option<OpenSpan>,
+    has_outlived_link: bool,
+    span: Option<OpenSpan>,
 }
 
 /// A handoff has just closed one of the check's slots to further decisions on this node.
@@ -106,6 +107,32 @@ impl Answer {
 }
 
 impl DeferredCheck {
+    pub(super) fn new(
+        batch: Batch<'_>,
+        check: IncomingCheck<'_>,
+        sender: NodeId,
+        origin: Origin,
+        history: Arc<CallerHistory>,
+        span: Option<OpenSpan>,
+    ) -> Self {
+        let head = check.head;
+        let budget = Nanos::new(u64::from(head.budget_micros) * 1000);
+        Self {
+            server: Arc::clone(batch.server),
+            sender,
+            requests: check.requests.into(),
+            tenants: check.tenants.into(),
+            mode: head.mode,
+            is_provisional: head.is_provisional,
+            route: head.route,
+            origin,
+            history,
+            deadline: batch.now.saturating_add(budget),
+            has_outlived_link: batch.has_outlived_link,
+            span,
+        }
+    }
+
     /// Decides or relays the check, and puts the answer into the outbox, where `ticket` has reserved room for it.
     ///
     /// A check can get two answers: first `NoAnswer`, and later its verdicts. See [`Self::relay`].

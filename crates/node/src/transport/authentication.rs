@@ -33,17 +33,18 @@ use tollgate_wire::{
 };
 
 use super::{
-    CLOSE_TIMEOUT, ClientConnection, DialError, NodeConnection,
+    ACCEPT_QUEUE, Accepted, CLOSE_TIMEOUT, ClientConnection, DialError, NodeConnection, Transport,
     client_queues::Http3Queue,
     close::CloseCode,
-    max_connection_age,
+    max_connection_age, quic_settings,
     refusal_log::{Refusal, RefusalLog, handshake_of, protocol_of},
     tls_config::ALPN_HTTP3,
 };
 use crate::{
     activity::Activity,
+    clock::TokioClock,
     config::Clients,
-    credentials::{RoleError, role_of},
+    credentials::{Credentials, RoleError, role_of},
 };
 
 /// The most concurrent handshakes with unvalidated addresses. Further attempts get a QUIC Retry.
@@ -59,23 +60,23 @@ pub(super) const MAX_HANDSHAKES: usize = 4_096;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(super) struct Acceptor {
-    pub(super) activity: Arc<Activity>,
-    pub(super) cluster: ClusterName,
-    pub(super) node: NodeId,
+struct Acceptor {
+    activity: Arc<Activity>,
+    cluster: ClusterName,
+    node: NodeId,
     /// The server name in this process's own dials.
-    pub(super) dial_name: String,
+    dial_name: String,
     /// Recognises the connection ids that this node has issued.
-    pub(super) connection_id_key: u64,
-    pub(super) client_policy: Clients,
-    pub(super) max_connection_age: Duration,
+    connection_id_key: u64,
+    client_policy: Clients,
+    max_connection_age: Duration,
     /// Counts connections, to spread their maximum ages.
-    pub(super) accepted: AtomicU64,
-    pub(super) peers: mpsc::Sender<NodeConnection>,
-    pub(super) gossip: mpsc::Sender<NodeConnection>,
-    pub(super) clients: mpsc::Sender<ClientConnection>,
-    pub(super) http3: Arc<Http3Queue>,
-    pub(super) log: RefusalLog,
+    accepted: AtomicU64,
+    peers: mpsc::Sender<NodeConnection>,
+    gossip: mpsc::Sender<NodeConnection>,
+    clients: mpsc::Sender<ClientConnection>,
+    http3: Arc<Http3Queue>,
+    log: RefusalLog,
 }
 
 /// What a connection may be used for.
@@ -87,8 +88,42 @@ enum Admitted {
     Http3,
 }
 
+/// Accepts connections on the current runtime, and returns their queues.
+pub(super) fn spawn_acceptor(
+    transport: &Transport,
+    client_policy: Clients,
+    credentials: &Credentials,
+    clock: &TokioClock,
+) -> Accepted {
+    let (peers_tx, peers) = mpsc::channel(ACCEPT_QUEUE);
+    let (gossip_tx, gossip) = mpsc::channel(ACCEPT_QUEUE);
+    let (clients_tx, clients) = mpsc::channel(ACCEPT_QUEUE);
+    let acceptor = Acceptor {
+        activity: Arc::clone(&transport.activity),
+        cluster: transport.cluster.clone(),
+        node: transport.node.clone(),
+        dial_name: transport.dial_name.clone(),
+        connection_id_key: quic_settings::connection_id_key(credentials),
+        client_policy,
+        max_connection_age: transport.max_connection_age,
+        accepted: AtomicU64::new(0),
+        peers: peers_tx,
+        gossip: gossip_tx,
+        clients: clients_tx,
+        http3: Arc::clone(&transport.tls.http3),
+        log: RefusalLog::new(clock.clone()),
+    };
+    let accepting = run(transport.endpoint.clone(), Arc::new(acceptor));
+    tokio::spawn(transport.activity.tasks.watch("QUIC listener", accepting));
+    Accepted {
+        peers,
+        gossip,
+        clients,
+    }
+}
+
 /// Accepts until the endpoint is closed.
-pub(super) async fn run(endpoint: Endpoint, acceptor: Arc<Acceptor>) {
+async fn run(endpoint: Endpoint, acceptor: Arc<Acceptor>) {
     let all = Arc::new(Semaphore::new(MAX_HANDSHAKES));
     let unvalidated = Arc::new(Semaphore::new(MAX_UNVALIDATED));
     let issued = HashedConnectionIdGenerator::from_key(acceptor.connection_id_key);
