@@ -32,7 +32,7 @@ pub enum Sabotage {
     PartCountsBesideSum,
     /// Two sums that share a part both count.
     OverlappingSumsCount,
-    /// The next holder continues a series under another id.
+    /// The next owner continues a series under another id.
     ContinuationChangesId,
     /// A bucket counts a series that arrives before its sum twice.
     BucketCountsSumTwice,

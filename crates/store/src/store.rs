@@ -6,8 +6,8 @@
 //! Stores also send their counts to each other. Say this store has admitted 7 units for a key, and node B admitted 2
 //! while the link was down. A key can use three kinds of record:
 //!
-//! - A *foreign series* is a read-only copy of another store's series, here B's 2 units.
-//! - The *total* is this store's own counts plus the foreign series, here 9. Checks are decided on the total.
+//! - A *remote series* is a read-only copy of another store's series, here B's 2 units.
+//! - The *total* is this store's own counts plus the remote series, here 9. Checks are decided on the total.
 //! - A *tombstone* marks a series as deleted, so that a late copy of the series is rejected.
 //!
 //! This file creates the store, locks its shards and reports statistics.
@@ -30,7 +30,7 @@
 //! | `leases` | Renewing and ending the permits that a caller renews |
 //! | `fair_share` | How tenants share one bucket |
 //! | `table`, `hash_index`, `arena` | A shard's hash table, its index and its memory |
-//! | `cell` | The stored form of a total, a foreign series or a tombstone |
+//! | `cell` | The stored form of a total, a remote series or a tombstone |
 
 mod accounts;
 mod adjust;
@@ -142,8 +142,8 @@ pub struct StoreStats {
     pub evicted: u64,
     /// Counters evicted while at their limit. Each gave a key a new allowance.
     pub evicted_at_limit: u64,
-    /// Foreign series: the stored copies of other stores' counts.
-    pub foreign: u64,
+    /// Remote series: the stored copies of other stores' counts.
+    pub remote: u64,
     /// Stored tombstones. A tombstone *voids* a deleted series.
     pub tombstones: u64,
     /// Counters that are *due* for replication, and wait in an outbox. One counter may be queued twice.
@@ -159,7 +159,7 @@ impl StoreStats {
         let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
         let to_u64 = |count: usize| u64::try_from(count).unwrap_or(0);
         add(&mut self.keys, to_u64(shard.table.total_count()));
-        add(&mut self.foreign, to_u64(shard.table.foreign_count()));
+        add(&mut self.remote, to_u64(shard.table.remote_count()));
         add(&mut self.tombstones, to_u64(shard.table.tombstone_count()));
         add(&mut self.due, to_u64(shard.outbox.len()));
         add(&mut self.compactions, shard.compactions);

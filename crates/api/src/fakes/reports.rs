@@ -116,7 +116,7 @@ pub(super) fn numbers() -> NodeReport {
             keys: 5,
             bytes: 640,
             max_bytes: 1 << 28,
-            foreign: 27,
+            remote: 27,
             ..StoreStats::default()
         },
         fallback_keys: 16,

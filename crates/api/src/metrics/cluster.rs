@@ -98,7 +98,7 @@ pub(super) fn encode_replication(
     encode_transfers(&metrics.status.replicas, encoder)?;
     let name = "tollgate_store_foreign_series";
     let help = "Stored counter states written by other nodes, including replicas";
-    Family::gauge(encoder, name, help)?.value(&[], metrics.node.store.foreign)?;
+    Family::gauge(encoder, name, help)?.value(&[], metrics.node.store.remote)?;
     encode_followers(&metrics.status, encoder)?;
     let name = "tollgate_known_denials_keys";
     let help = "Keys in the negative cache";

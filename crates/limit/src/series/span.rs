@@ -45,7 +45,7 @@ impl Tick {
 /// The role in which a store began a series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Author {
-    Holder,
+    Owner,
     Standby,
 }
 
@@ -53,7 +53,7 @@ impl Author {
     /// The highest bits of the ids of its series.
     const fn tag(self) -> u64 {
         match self {
-            Self::Holder => 0x401d,
+            Self::Owner => 0x401d,
             Self::Standby => 0xfa11,
         }
     }
@@ -115,7 +115,7 @@ impl Span {
                 is_sum: true,
             };
         }
-        let has_tick = Author::Holder.has_begun(writer) || Author::Standby.has_begun(writer);
+        let has_tick = Author::Owner.has_begun(writer) || Author::Standby.has_begun(writer);
         let bits = if has_tick { writer } else { 0 };
         let tick = Tick::from_bits(bits >> TICK_SHIFT);
         Self {
@@ -196,7 +196,7 @@ mod tests {
 
     fn plain(tick: u64, is_of_minority: bool) -> u64 {
         let id = PlainId {
-            author: Author::Holder,
+            author: Author::Owner,
             tick: Tick(tick),
             is_of_minority,
             salt: u64::MAX,

@@ -148,10 +148,10 @@ impl Node {
             && (self.has_counters() || self.statuses.has_operator_state())
     }
 
-    /// Whether the store has any counts, made by this node (`keys`) or by others (`foreign`).
+    /// Whether the store has any counts, made by this node (`keys`) or by others (`remote`).
     fn has_counters(&self) -> bool {
         let stats = self.local.store.stats();
-        stats.keys + stats.foreign > 0
+        stats.keys + stats.remote > 0
     }
 
     async fn await_replacement(&self) {

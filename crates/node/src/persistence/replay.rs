@@ -123,10 +123,10 @@ impl Replay {
 
     /// The number of series that were read, including tombstones. Used receipts count by their size.
     pub(super) fn series_count(&self) -> usize {
-        // This store has counted nothing itself, so all its series are `foreign`, and its tombstones are `tombstones`.
+        // This store has counted nothing itself, so all its series are `remote`, and its tombstones are `tombstones`.
         let stats = self.store.stats();
         let receipts = (self.store.receipt_memory().bytes as u64).div_ceil(BYTES_PER_SERIES);
-        usize::try_from(stats.foreign + stats.tombstones + receipts).unwrap_or(usize::MAX)
+        usize::try_from(stats.remote + stats.tombstones + receipts).unwrap_or(usize::MAX)
     }
 
     /// The Unix time of the last record, or zero if the log is empty.

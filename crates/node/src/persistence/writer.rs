@@ -336,8 +336,8 @@ pub(super) struct ReplaySummary {
 
 impl ReplaySummary {
     pub(super) const fn has_counters(&self) -> bool {
-        // All counts in the old log were made by other processes, which makes them `foreign` to the store.
-        self.stats.foreign > 0
+        // All counts in the old log were made by other processes, which makes them `remote` to the store.
+        self.stats.remote > 0
     }
 }
 
@@ -434,7 +434,7 @@ impl LogSize {
 fn entry_count(store: &Store) -> usize {
     let stats = store.stats();
     let (own_counts, counts_of_other_nodes, tombstones) =
-        (stats.keys, stats.foreign, stats.tombstones);
+        (stats.keys, stats.remote, stats.tombstones);
     usize::try_from(own_counts + counts_of_other_nodes + tombstones).unwrap_or(0)
 }
 

@@ -179,7 +179,7 @@ fn size(rig: &Rig) -> Size {
     Size {
         cells: stats
             .iter()
-            .map(|it| it.keys + it.foreign + it.tombstones)
+            .map(|it| it.keys + it.remote + it.tombstones)
             .sum(),
         memory: stats.iter().map(|it| it.bytes).sum(),
         disk: 0,

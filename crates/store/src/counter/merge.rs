@@ -1,9 +1,9 @@
 //! Merges the replicas of a counter, by dispatching to its algorithm. See
 //! `docs/internals/decisions/0008-replicate-counters-as-series-that-each-owner-continues.md`.
 //!
-//! The store holds the total and the foreign series, but not the local one. For example:
+//! The store holds the total and the remote series, but not the local one. For example:
 //!
-//! 1. Foreign series of 4 and 5 arrive, and [`build_total`] builds a total of 9. A local charge of 1 raises it to 10.
+//! 1. Remote series of 4 and 5 arrive, and [`build_total`] builds a total of 9. A local charge of 1 raises it to 10.
 //! 2. [`local_series`] finds what this node must send: 10 - 4 - 5 = 1.
 //! 3. The series of 5 grows to 7, and [`update_total`] updates the total: 10 - 5 + 7 = 12.
 //!
@@ -22,7 +22,7 @@
 //! that each charge still counts exactly once.
 //!
 //! For every algorithm:
-//! - Foreign times are converted to the local clock as if the series had arrived the moment it was sent. So counts
+//! - Remote times are converted to the local clock as if the series had arrived the moment it was sent. So counts
 //!   expire late by the delivery delay, plus at most one slice in a sliding window. They never expire early.
 //! - A negative count is one writer's refund of another's charge. It counts as zero until that charge arrives.
 //! - A series is encoded as `u64` *words*. A peer's are untrusted: malformed ones count for little and never panic.
@@ -81,20 +81,20 @@ pub(crate) fn build_total(
     }
 }
 
-/// The series that this node sends to others, recovered from its total and the `foreign` series in that total.
+/// The series that this node sends to others, recovered from its total and the `remote` series in that total.
 pub(crate) fn local_series(
     rule: &Rule,
     total: CounterRef<'_>,
     clock: ClockReading,
-    foreign: &[SeriesRef<'_>],
+    remote: &[SeriesRef<'_>],
     writers: BucketWriters<'_>,
 ) -> SeriesWords {
     match family(&rule.algorithm) {
-        Family::Sliding(params) => sliding_window::merge::local_series(params, total, foreign),
-        Family::Fixed(_) => fixed_window::merge::local_series(total.words, foreign.iter().copied()),
-        Family::Log(kind) => log::merge::local_series(kind, total, clock.now, foreign),
+        Family::Sliding(params) => sliding_window::merge::local_series(params, total, remote),
+        Family::Fixed(_) => fixed_window::merge::local_series(total.words, remote.iter().copied()),
+        Family::Log(kind) => log::merge::local_series(kind, total, clock.now, remote),
         Family::Bucket(window) => {
-            bucket::merge::local_series(window, total, clock.now, foreign, writers)
+            bucket::merge::local_series(window, total, clock.now, remote, writers)
         }
     }
 }
@@ -185,7 +185,7 @@ pub(crate) fn inherit_charges<'a>(
     }
 }
 
-/// Takes the refunds that have met no charge from the oldest counts of a total whose earlier holders have stopped.
+/// Takes the refunds that have met no charge from the oldest counts of a total whose earlier owners have stopped.
 /// They remain if two nodes have each taken a refund from the same slice or entry. Returns their units.
 pub(crate) fn apply_unmatched_refunds(
     rule: &Rule,

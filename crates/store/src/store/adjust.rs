@@ -1,7 +1,7 @@
 //! Applies adjustments: refunds, forced charges, resets, and reported failures, which go to [`ban`].
 //!
 //! [`set_baseline`] is here too, because it is a forced charge. An adjustment writes the counter's total. If a counter
-//! has only foreign series, [`sum::materialize`] first creates a total from them.
+//! has only remote series, [`sum::materialize`] first creates a total from them.
 //!
 //! Say a check charged 10 units to the third time slice of a sliding window. The check reports that slice as the
 //! charge's *position*. A refund that names the position subtracts from exactly that slice. Another store knows only the
@@ -17,9 +17,8 @@ use tollgate_limit::{
 use super::{
     ban,
     cell::{
-        self, CounterId, Part,
-        foreign::{OwnedSeries, SeriesHeader},
-        length,
+        self, CounterId, Part, length,
+        remote::{OwnedSeries, SeriesHeader},
         total::{self, Written},
     },
     leases, pause,
@@ -262,14 +261,14 @@ pub(super) fn remove_old_baseline(
     cutoff: Nanos,
 ) {
     let id = CounterId::new(key, rule, Part::Charges);
-    let is_old = (shard.table.foreign_series(id).iter())
+    let is_old = (shard.table.remote_series(id).iter())
         .all(|baseline| baseline.local_updated_at(now) < cutoff);
     if is_old
         && shard.table.look_up(id) != Lookup::Missing
         && sum::local_usage(shard, shard.clock(now), id, rule) == 0
     {
         shard.table.remove_total(id);
-        shard.table.remove_foreign(id);
+        shard.table.remove_remote(id);
     }
 }
 
@@ -282,7 +281,7 @@ fn mark_as_baseline(shard: &mut Shard, now: Nanos, id: CounterId) {
         return;
     };
     cell::mark_sent(total);
-    total::set_includes_foreign(total);
+    total::set_includes_remote(total);
     let Some(state) = total::read(total) else {
         return;
     };
@@ -346,10 +345,8 @@ fn refund(
     shard.last_refund_at = clock.now;
     // A refund without a position, here or by another writer, may have taken this charge's units.
     let has_other_writer = || {
-        let foreign = shard.table.foreign_series(id);
-        foreign
-            .iter()
-            .any(|series| series.writer != BASELINE_WRITER)
+        let remote = shard.table.remote_series(id);
+        remote.iter().any(|series| series.writer != BASELINE_WRITER)
     };
     let may_be_taken = matches!(
         rule.algorithm,

@@ -285,7 +285,7 @@ impl Shard {
         mode: Mode,
     ) -> Lookup {
         // If this store has only received counts for the key, it has no total yet. Add them up to create the total.
-        if found == Lookup::ForeignOnly && mode == Mode::Consume {
+        if found == Lookup::RemoteOnly && mode == Mode::Consume {
             sum::materialize(self, at, id, &request.rule);
             found = self.table.look_up(id);
         }

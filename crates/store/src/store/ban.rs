@@ -17,7 +17,7 @@ pub(super) use self::state::{
 use super::{
     adjust::{self, NO_PERMIT},
     cell::{
-        self, CounterId, Part, Role, foreign,
+        self, CounterId, Part, Role, remote,
         total::{self, NewTotal, Written},
     },
     pause,
@@ -186,7 +186,7 @@ pub(super) fn remaining_for_key(table: &Table, now: Nanos, key: KeyHash) -> Nano
 }
 
 /// The three words of a key's ban, or `None` if it has none. A ban is stored like a counter: this store's own ban has
-/// the role `Total`, and bans received from other stores have the role `Foreign`. This combines them all.
+/// the role `Total`, and bans received from other stores have the role `Remote`. This combines them all.
 #[inline]
 fn of_key(table: &Table, now: Nanos, key: KeyHash) -> Option<[u64; WORDS]> {
     let mut combined = None;
@@ -195,8 +195,8 @@ fn of_key(table: &Table, now: Nanos, key: KeyHash) -> Option<[u64; WORDS]> {
             let local = total::read(cell).map_or(&[][..], |state| state.words);
             merge(combined.get_or_insert([0; WORDS]), now, local, 0);
         }
-        Role::Foreign => {
-            if let Some(series) = foreign::read(cell) {
+        Role::Remote => {
+            if let Some(series) = remote::read(cell) {
                 let words = combined.get_or_insert([0; WORDS]);
                 merge(words, now, series.words, series.clock_offset);
             }

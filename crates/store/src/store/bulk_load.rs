@@ -4,7 +4,7 @@
 //! which slots it will own. It later moves the slots that it needs to the *live* store, on which checks are decided
 //! ([`Store::restore_from`]).
 //!
-//! Each shard has one table of cells. A saved cell holds a foreign series, because another process wrote it.
+//! Each shard has one table of cells. A saved cell holds a remote series, because another process wrote it.
 //!
 //! Almost every saved counter has one series, and a key that the live store does not know. Merging that series would
 //! only copy it. So the live shard takes over the saved shard's whole table, and adds the few cells that it had itself.
@@ -15,7 +15,7 @@ use tollgate_limit::{KeyHash, Nanos, SlotSet, series::Series};
 
 use super::{
     Store,
-    cell::{self, Role, foreign},
+    cell::{self, Role, remote},
     replication::merge_series::{Incoming, merge_series},
     shard::{Shard, insert, room},
     shard_of,
@@ -105,12 +105,12 @@ fn insert_if_new(shard: &mut Shard, now: Nanos, series: &Series, may_reserve: bo
     if rule.is_some_and(|rule| used_receipts::is_claim(&rule.algorithm)) {
         return false;
     }
-    let cell_len = foreign::cell_len(id, &header, rule.as_ref(), counts.len());
+    let cell_len = remote::cell_len(id, &header, rule.as_ref(), counts.len());
     if may_reserve {
         shard.table.reserve_chunk(cell_len);
     }
     insert::cell_with(shard, now, key, cell_len, |cell| {
-        foreign::init(cell, id, &header, counts);
+        remote::init(cell, id, &header, counts);
     });
     shard.notify_evictor(now, key);
     true
@@ -136,29 +136,29 @@ fn take_table(live: &mut Shard, saved: &mut Shard, ahead: Nanos) -> usize {
     }
     let moved = table.len();
     // Convert the remaining cells to the live clock, and add the live cells.
-    table.for_each_mut(|cell| foreign::rebase_clock(cell, ahead));
+    table.for_each_mut(|cell| remote::rebase_clock(cell, ahead));
     for (_, cell) in live.table.cells() {
         copy(cell, &mut table);
     }
     // New counters must still start above the versions that the live table has used, or replicas would ignore them.
-    table.raise_version_floor(live.table.version_floor());
+    table.raise_highest_removed_version(live.table.highest_removed_version());
     live.replace_table(table);
     saved.trim();
     moved
 }
 
-/// The keys that cannot simply move. A key can move if each of its counters is exactly one foreign series.
+/// The keys that cannot simply move. A key can move if each of its counters is exactly one remote series.
 ///
 /// `table` is mutable only because it caches its number of counters.
 fn keys_to_merge(table: &mut Table) -> Vec<KeyHash> {
     let cells = table.len();
-    // The usual case needs no search: all cells are foreign series, and there are as many counters as cells.
-    if table.foreign_count() == cells && table.track_counters_in(SlotMask::ALL) == cells {
+    // The usual case needs no search: all cells are remote series, and there are as many counters as cells.
+    if table.remote_count() == cells && table.track_counters_in(SlotMask::ALL) == cells {
         return Vec::new();
     }
     let needs_merge = |cell: &[u64]| {
         let id = cell::CounterId::of_cell(cell);
-        cell::role(cell) != Role::Foreign || id.is_some_and(|id| table.handles_of(id).len() > 1)
+        cell::role(cell) != Role::Remote || id.is_some_and(|id| table.handles_of(id).len() > 1)
     };
     let cells = table.cells().filter(|(_, cell)| needs_merge(cell));
     cells.filter_map(|(_, cell)| cell::key_of(cell)).collect()
@@ -238,7 +238,7 @@ mod tests {
                 }],
             );
         }
-        assert_eq!(loaded.stats().foreign, 20_000);
+        assert_eq!(loaded.stats().remote, 20_000);
     }
 
     /// Key 0 has two series, key 1 a tombstone, key 2 is also charged in the live store, and key 9 only there.

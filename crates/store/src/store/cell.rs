@@ -11,12 +11,12 @@
 //! | Role | Holds | Its time is | Its role word is |
 //! | --- | --- | --- | --- |
 //! | The [`total`] | The sum, 9 | That of the last charge | Bookkeeping, which [`total`] describes |
-//! | A [`foreign`] series | A read-only copy of B's 5 | That of B's last charge | B's writer id |
+//! | A [`remote`] series | A read-only copy of B's 5 | That of B's last charge | B's writer id |
 //! | A [`tombstone`] | No counts, and so no body | Its expiry | C's writer id |
 //!
 //! # Layouts
 //!
-//! Some cells need one more value than the header has words for. This is the *extra field*. Every foreign series has
+//! Some cells need one more value than the header has words for. This is the *extra field*. Every remote series has
 //! one, for the offset of its writer's clock. Most totals have one, for their writer id. That gives three layouts. The
 //! window and the capacity are those of the counter's rule.
 //!
@@ -33,9 +33,9 @@
 
 mod clock_lead;
 mod counter_id;
-pub(super) mod foreign;
 pub(super) mod length;
 mod packed;
+pub(super) mod remote;
 pub(super) mod tombstone;
 pub(super) mod total;
 
@@ -71,7 +71,7 @@ const KIND_MASK: u64 = 0b111;
 const SLIDING_WINDOW_KIND: u64 = 0;
 /// The counter counts reported failures instead of charges.
 const FAILURES_FLAG: u64 = 0x1000;
-const FOREIGN_FLAG: u64 = 0x2000;
+const REMOTE_FLAG: u64 = 0x2000;
 const TOMBSTONE_FLAG: u64 = 0x4000;
 /// The version takes the upper 48 bits, so an overflow cannot reach the other fields.
 const VERSION_SHIFT: u32 = 16;
@@ -80,30 +80,30 @@ const VERSION_SHIFT: u32 = 16;
 /// A total has an extra field.
 const EXPLICIT_WRITER_FLAG: u64 = 0x80;
 /// A total includes counts from other stores.
-const INCLUDES_FOREIGN_FLAG: u64 = 0x8000;
-/// A foreign series holds this store's own former counts, which became read-only when the key moved away.
+const INCLUDES_REMOTE_FLAG: u64 = 0x8000;
+/// A remote series holds this store's own former counts, which became read-only when the key moved away.
 const RETIRED_FLAG: u64 = 0x80;
-/// A foreign series or a tombstone must still be sent. A total counts its unsent units instead.
+/// A remote series or a tombstone must still be sent. A total counts its unsent units instead.
 const UNSENT_FLAG: u64 = 0x8000;
 
 /// The fields of `meta` that tell the counters of one key apart. With the window, they form a counter's [`Identity`].
 const IDENTITY_MASK: u64 = SLICES_MASK | KIND_MASK << KIND_SHIFT | FAILURES_FLAG;
-const ROLE_MASK: u64 = FOREIGN_FLAG | TOMBSTONE_FLAG;
+const ROLE_MASK: u64 = REMOTE_FLAG | TOMBSTONE_FLAG;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// This store's counts plus all foreign series. Checks are decided on it. A counter has at most one.
+    /// This store's counts plus all remote series. Checks are decided on it. A counter has at most one.
     Total,
     /// A read-only copy of one writer's counts.
-    Foreign,
-    /// A record that one writer's counts are deleted up to a version. It takes the place of the foreign series.
+    Remote,
+    /// A record that one writer's counts are deleted up to a version. It takes the place of the remote series.
     Tombstone,
 }
 
 pub(super) fn role(cell: &[u64]) -> Role {
     match word(cell, META) & ROLE_MASK {
         0 => Role::Total,
-        FOREIGN_FLAG => Role::Foreign,
+        REMOTE_FLAG => Role::Remote,
         _ => Role::Tombstone,
     }
 }
@@ -174,7 +174,7 @@ pub(super) fn version(cell: &[u64]) -> u64 {
     word(cell, META) >> VERSION_SHIFT
 }
 
-/// The writer id of a foreign series or a tombstone.
+/// The writer id of a remote series or a tombstone.
 pub(super) fn writer(cell: &[u64]) -> u64 {
     word(cell, ROLE_WORD)
 }
@@ -193,21 +193,21 @@ pub(super) fn recorded_capacity(cell: &[u64]) -> u64 {
 pub(super) fn is_unsent(cell: &[u64]) -> bool {
     match role(cell) {
         Role::Total => total::unsent_units(cell) > 0,
-        Role::Foreign | Role::Tombstone => has_flag(cell, UNSENT_FLAG),
+        Role::Remote | Role::Tombstone => has_flag(cell, UNSENT_FLAG),
     }
 }
 
 pub(super) fn mark_sent(cell: &mut [u64]) {
     match role(cell) {
         Role::Total => total::set_unsent_units(cell, 0),
-        Role::Foreign | Role::Tombstone => set_word(cell, META, word(cell, META) & !UNSENT_FLAG),
+        Role::Remote | Role::Tombstone => set_word(cell, META, word(cell, META) & !UNSENT_FLAG),
     }
 }
 
 pub(super) fn mark_unsent(cell: &mut [u64]) {
     match role(cell) {
         Role::Total => total::set_unsent_units(cell, total::unsent_units(cell).max(1)),
-        Role::Foreign | Role::Tombstone => set_flag(cell, UNSENT_FLAG),
+        Role::Remote | Role::Tombstone => set_flag(cell, UNSENT_FLAG),
     }
 }
 
@@ -223,7 +223,7 @@ pub(super) fn body_mut(cell: &mut [u64]) -> &mut [u64] {
 #[inline]
 fn body_range(cell: &[u64]) -> Range<usize> {
     let meta = word(cell, META);
-    let has_extra_field = meta & (FOREIGN_FLAG | EXPLICIT_WRITER_FLAG) != 0;
+    let has_extra_field = meta & (REMOTE_FLAG | EXPLICIT_WRITER_FLAG) != 0;
     let is_wide = has_extra_field && !is_packed(cell);
     let start = if is_wide {
         HEADER_WORDS + 1

@@ -1,15 +1,15 @@
 //! Decides in which cluster states the store reduces each counter to one series, and does so in the background.
 //!
-//! A counter gains a series with every store that charges it: each new holder, and a standby that steps in during a
+//! A counter gains a series with every store that charges it: each new owner, and a standby that steps in during a
 //! failover. Three operations remove the surplus:
 //!
 //! - A store *retires* a series: it stops writing it. If it charges the key again, it starts a new series.
-//! - The holder *folds* the stopped series into one.
-//! - The holder *continues* a stopped series: it takes over as its writer.
+//! - The owner *folds* the stopped series into one.
+//! - The owner *continues* a stopped series: it takes over as its writer.
 //!
 //! The last two lose charges if the previous writer has in fact not stopped. A standby says when it has retired, but an
-//! earlier holder may have crashed or be cut off. So the holder does them only in exclusive slots, where the
-//! handoff or the [`ClusterState`] shows that no other holder is left.
+//! earlier owner may have crashed or be cut off. So the owner does them only in exclusive slots, where the
+//! handoff or the [`ClusterState`] shows that no other owner is left.
 //!
 //! A second series about doubles a key's size until it is compacted:
 //!
@@ -60,7 +60,7 @@ pub enum ClusterState {
     /// only in slots that were exclusive before, or that a handoff passed on as exclusive.
     Unsettled,
     /// Every node that has decided this node's keys has stopped or is a member, and no slot is moving. All slots that
-    /// this store holds become exclusive, once counts have stopped arriving from other holders.
+    /// this store holds become exclusive, once counts have stopped arriving from other owners.
     Settled,
     /// Like `Settled`, but there is no other member whose counts could still arrive.
     Alone,
@@ -86,7 +86,7 @@ impl Store {
         }
     }
 
-    /// Retires all series that this store has written as a standby, and queues them to be sent to the keys' holders.
+    /// Retires all series that this store has written as a standby, and queues them to be sent to the keys' owners.
     ///
     /// Call it before the node stops. Unlike the background work, it also runs while the state is `Unsettled`. If an
     /// unreachable node has reset a key, that node deletes the series when it gets it. It does nothing in the states
@@ -103,7 +103,7 @@ impl Store {
     }
 
     /// Whether the store has *forced* a continuation since the last call. A nearly full store does that to avoid an
-    /// eviction: it continues a series although the previous holder may still be writing that series.
+    /// eviction: it continues a series although the previous owner may still be writing that series.
     pub fn take_forced_continuation(&self) -> bool {
         let mut was_forced = false;
         for number in 0..SHARD_COUNT {
@@ -129,8 +129,8 @@ fn apply_state(shard: &mut Shard, now: Nanos, state: ClusterState) {
         ClusterState::Unsettled => shard.slots.allow_continuation(),
         ClusterState::Settled | ClusterState::Alone => {
             shard.slots.allow_continuation();
-            // Counts that still arrive from another holder show that it may not have stopped.
-            if state == ClusterState::Alone || !shard.slots.hears_other_holder(now) {
+            // Counts that still arrive from another owner show that it may not have stopped.
+            if state == ClusterState::Alone || !shard.slots.hears_other_owner(now) {
                 shard.slots.make_open_slots_exclusive();
             }
         }
@@ -163,7 +163,7 @@ fn maintain_shard(shard: &mut Shard, now: Nanos, state: ClusterState) {
 /// series up to the version that the node knew. A finalized series has a higher one, so it counts again until it
 /// reaches that node.
 fn retire_standby_series(shard: &mut Shard, now: Nanos, idle_cutoff: Nanos) {
-    // A slot is *open* while this store is its holder. A total in any other slot is taken to be a standby's.
+    // A slot is *open* while this store is its owner. A total in any other slot is taken to be a standby's.
     let open_slots = shard.slots.open_slots();
     if open_slots == SlotMask::ALL || shard.table.total_count() == 0 {
         return;
@@ -207,11 +207,11 @@ fn continue_all(shard: &mut Shard, now: Nanos, pressure: MemoryPressure) {
     if let Some(summary) = shard.table.summary() {
         slots = slots.intersection(summary.slots_with_multiple_series);
     }
-    // Of several series, at least one is *foreign*: a copy of what another store, or this one before retiring, wrote.
-    if slots == SlotMask::NONE || shard.table.foreign_count() == 0 {
+    // Of several series, at least one is *remote*: a copy of what another store, or this one before retiring, wrote.
+    if slots == SlotMask::NONE || shard.table.remote_count() == 0 {
         return;
     }
-    for id in shard.table.counters_with(Role::Foreign, slots) {
+    for id in shard.table.counters_with(Role::Remote, slots) {
         if shard.table.series_count(id) >= 2 && continuation::is_worth_the_risk(shard, id) {
             compact_counter(shard, now, id, pressure);
         }

@@ -12,7 +12,7 @@
 //! 3. Cells at their limit, only when no others are left. They go one at a time, starting with the first to *recover*:
 //!    to have room for one more unit.
 //!
-//! Foreign series belong to no group while their counter's total needs them, and are removed together with it.
+//! Remote series belong to no group while their counter's total needs them, and are removed together with it.
 //!
 //! Ranking needs a scan of the shard, so one scan evicts a *batch*: all of group 1, and then cells of group 2 until the
 //! batch is 1/16 of the shard, or a quarter of the account's cells there.
@@ -137,15 +137,15 @@ impl Evictor<'_> {
         let handles = below_limit.iter().map(|candidate| candidate.handle);
         self.record_evictions(handles.clone());
         // A handle is a cell's location, and a removal moves other cells.
-        // So the counters with foreign series are looked up first.
-        let with_foreign: Vec<_> = handles
+        // So the counters with remote series are looked up first.
+        let with_remote: Vec<_> = handles
             .clone()
-            .filter_map(|handle| self.id_if_has_foreign(handle))
+            .filter_map(|handle| self.id_if_has_remote(handle))
             .collect();
         self.table
             .remove_all(disposable.into_iter().chain(handles).collect());
-        for id in with_foreign {
-            self.table.remove_foreign(id);
+        for id in with_remote {
+            self.table.remove_remote(id);
         }
         let only_group_3_is_left = spared == 0 && !at_limit.is_empty();
         self.cache.take_if(|cache| cache.account == self.account);
@@ -168,7 +168,7 @@ impl Evictor<'_> {
                 continue;
             }
             scan.cells_of_account = scan.cells_of_account.saturating_add(1);
-            // A foreign series that is evicted with its total has no class of its own.
+            // A remote series that is evicted with its total has no class of its own.
             let Some(class) = EvictionClass::of(self.table, cell, self.at) else {
                 continue;
             };
@@ -245,7 +245,7 @@ impl Evictor<'_> {
             add(&mut self.dropped.evicted, 1);
             self.record_evictions([victim.handle]);
         }
-        self.remove_with_foreign(victim.handle);
+        self.remove_with_remote(victim.handle);
         true
     }
 
@@ -260,7 +260,7 @@ impl Evictor<'_> {
         };
         add(&mut self.dropped.evicted_at_limit, 1);
         self.record_evictions([victim]);
-        self.remove_with_foreign(victim);
+        self.remove_with_remote(victim);
         // The key's other cells may have no entry in the cache. If the key is dirty, the next refresh ranks it again.
         if self.table.any_handle_of_key(key).is_some() {
             self.mark_dirty(key);
@@ -284,20 +284,20 @@ impl Evictor<'_> {
             });
     }
 
-    /// Removes a cell. If the cell is a total, this also removes the foreign series that the total includes.
-    fn remove_with_foreign(&mut self, handle: Handle) {
-        let id = self.id_if_has_foreign(handle);
+    /// Removes a cell. If the cell is a total, this also removes the remote series that the total includes.
+    fn remove_with_remote(&mut self, handle: Handle) {
+        let id = self.id_if_has_remote(handle);
         self.table.remove(handle);
         if let Some(id) = id {
-            self.table.remove_foreign(id);
+            self.table.remove_remote(id);
         }
     }
 
-    /// The cell's counter, if the cell is a total that includes foreign series.
-    fn id_if_has_foreign(&self, handle: Handle) -> Option<CounterId> {
+    /// The cell's counter, if the cell is a total that includes remote series.
+    fn id_if_has_remote(&self, handle: Handle) -> Option<CounterId> {
         let cell = self.table.cell(handle)?;
-        let has_foreign = cell::role(cell) == Role::Total && total::includes_foreign(cell);
-        CounterId::of_cell(cell).filter(|_| has_foreign)
+        let has_remote = cell::role(cell) == Role::Total && total::includes_remote(cell);
+        CounterId::of_cell(cell).filter(|_| has_remote)
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Each store that charges a counter writes its own series, under a writer id. Stores exchange whole series,
 //! and keep the highest version under each id (a CRDT; see
-//! `docs/internals/decisions/0008-replicate-counters-as-series-that-each-owner-continues.md`). Say the holder A has
+//! `docs/internals/decisions/0008-replicate-counters-as-series-that-each-owner-continues.md`). Say the owner A has
 //! admitted 7 units, and the standby B has admitted 2:
 //!
 //! 1. A calls [`Store::take_due`], which returns A's series of 7 units.

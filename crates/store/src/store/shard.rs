@@ -178,7 +178,7 @@ impl Shard {
         if self.slots.is_exclusive(id.key) && self.slots.is_open(id.key) {
             plain.tick = self.writer_ids.shared_tick(plain.tick);
         }
-        if self.table.foreign_count() > 0 || self.table.tombstone_count() > 0 {
+        if self.table.remote_count() > 0 || self.table.tombstone_count() > 0 {
             // A clock that is behind must not put the series into the span of a sum.
             while let Some(taken) = (self.table.superseding(id, plain.writer()))
                 .or_else(|| self.table.writer_cell(id, plain.writer()))
@@ -195,7 +195,7 @@ impl Shard {
     pub(super) fn plain_id(&self, key: KeyHash) -> PlainId {
         PlainId {
             author: match self.slots.is_open(key) {
-                true => Author::Holder,
+                true => Author::Owner,
                 false => Author::Standby,
             },
             tick: Tick::default(),

@@ -34,10 +34,10 @@ impl Summary {
             let slot = SlotMask::of(id.key);
             match cell::role(cell) {
                 Role::Total => summary.slots_with_totals.insert(slot),
-                Role::Foreign if table.series_count(id) >= 2 => {
+                Role::Remote if table.series_count(id) >= 2 => {
                     summary.slots_with_multiple_series.insert(slot);
                 }
-                Role::Foreign | Role::Tombstone => {}
+                Role::Remote | Role::Tombstone => {}
             }
         }
         summary

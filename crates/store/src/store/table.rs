@@ -18,7 +18,7 @@ use super::{
     arena::{Arena, Handle},
     cell::{
         self, CounterId, Identity, Role,
-        foreign::{self, OwnedSeries},
+        remote::{self, OwnedSeries},
         total,
     },
     hash_index::Index,
@@ -40,11 +40,11 @@ pub(super) struct Table {
     is_written: bool,
     /// One arena for each cell length that was ever needed, even if it is empty now.
     arenas: SmallVec<Arena, 1>,
-    foreign_count: usize,
+    remote_count: usize,
     tombstone_count: usize,
     /// An upper bound on the versions of all removed totals. Replicas keep only the highest version of a total's
     /// counts, so this store must never reuse a version.
-    version_floor: u64,
+    highest_removed_version: u64,
     tracked: TrackedCounters,
     accounts: Arc<Accounts>,
     /// The bytes of the cells that record used receipts.
@@ -74,8 +74,8 @@ impl Default for TrackedCounters {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lookup {
     Total(Handle),
-    /// The counter has foreign series but no total, as on a replica.
-    ForeignOnly,
+    /// The counter has remote series but no total, as on a replica.
+    RemoteOnly,
     /// The counter has no cells, or only tombstones.
     Missing,
 }
@@ -87,9 +87,9 @@ impl Table {
             ban_count: 0,
             is_written: false,
             arenas: SmallVec::new(),
-            foreign_count: 0,
+            remote_count: 0,
             tombstone_count: 0,
-            version_floor: 0,
+            highest_removed_version: 0,
             tracked: TrackedCounters::default(),
             accounts,
             receipt_bytes: 0,
@@ -104,7 +104,7 @@ impl Table {
 
     /// The number of cells in the role of a total.
     pub(super) const fn total_count(&self) -> usize {
-        let others = self.foreign_count.saturating_add(self.tombstone_count);
+        let others = self.remote_count.saturating_add(self.tombstone_count);
         self.len().saturating_sub(others)
     }
 
@@ -112,8 +112,8 @@ impl Table {
         self.ban_count > 0
     }
 
-    pub(super) const fn foreign_count(&self) -> usize {
-        self.foreign_count
+    pub(super) const fn remote_count(&self) -> usize {
+        self.remote_count
     }
 
     pub(super) const fn tombstone_count(&self) -> usize {
@@ -149,19 +149,19 @@ impl Table {
     /// Whether a cell is the only live one of a tracked counter. The cell must not be in the index.
     fn is_sole_tracked_cell(&self, handle: Handle) -> bool {
         self.cell(handle).is_some_and(|cell| {
-            // A counter has one total, so a table without foreign series needs no lookup.
+            // A counter has one total, so a table without remote series needs no lookup.
             self.is_tracked(cell)
-                && (self.foreign_count == 0 || self.first_live_sibling(cell).is_none())
+                && (self.remote_count == 0 || self.first_live_sibling(cell).is_none())
         })
     }
 
     /// A new total must start above this version, or replicas would ignore it as stale.
-    pub(super) const fn version_floor(&self) -> u64 {
-        self.version_floor
+    pub(super) const fn highest_removed_version(&self) -> u64 {
+        self.highest_removed_version
     }
 
-    pub(super) fn raise_version_floor(&mut self, version: u64) {
-        self.version_floor = self.version_floor.max(version);
+    pub(super) fn raise_highest_removed_version(&mut self, version: u64) {
+        self.highest_removed_version = self.highest_removed_version.max(version);
     }
 
     /// The summary from the last sweep, unless a write has outdated it.
@@ -210,7 +210,7 @@ impl Table {
         })
     }
 
-    /// Finds a counter's total and, in the same pass, whether it has foreign series.
+    /// Finds a counter's total and, in the same pass, whether it has remote series.
     #[inline]
     pub(super) fn look_up(&self, id: CounterId) -> Lookup {
         let arenas = &self.arenas;
@@ -224,8 +224,8 @@ impl Table {
             if cell::is_total_of(cell, id) {
                 return true;
             }
-            if cell::belongs_to(cell, id) && cell::role(cell) == Role::Foreign {
-                without_total = Lookup::ForeignOnly;
+            if cell::belongs_to(cell, id) && cell::role(cell) == Role::Remote {
+                without_total = Lookup::RemoteOnly;
             }
             false
         });
@@ -251,7 +251,7 @@ impl Table {
         handles
     }
 
-    /// The handle of a writer's foreign series or tombstone.
+    /// The handle of a writer's remote series or tombstone.
     pub(super) fn writer_handle(&self, id: CounterId, writer: u64) -> Option<Handle> {
         let mut found = None;
         self.visit_counter(id, |handle, cell| {
@@ -262,7 +262,7 @@ impl Table {
         found
     }
 
-    /// A writer's foreign series or tombstone.
+    /// A writer's remote series or tombstone.
     pub(super) fn writer_cell(&self, id: CounterId, writer: u64) -> Option<&[u64]> {
         self.cell(self.writer_handle(id, writer)?)
     }
@@ -273,7 +273,7 @@ impl Table {
         self.visit_counter(id, |handle, cell| {
             let other = match cell::role(cell) {
                 Role::Total => total::explicit_writer(cell),
-                Role::Foreign | Role::Tombstone => Some(cell::writer(cell)),
+                Role::Remote | Role::Tombstone => Some(cell::writer(cell)),
             };
             if let Some(sum) = other.filter(|other| supersedes(*other, writer)) {
                 found = Some(handle);
@@ -283,13 +283,13 @@ impl Table {
         self.cell(found.filter(|_| id.identity.can_combine_series())?)
     }
 
-    pub(super) fn foreign_series(&self, id: CounterId) -> SmallVec<SeriesRef<'_>, INLINE_CELLS> {
+    pub(super) fn remote_series(&self, id: CounterId) -> SmallVec<SeriesRef<'_>, INLINE_CELLS> {
         let handles = self.handles_of(id);
         let cells = handles.iter().filter_map(|handle| self.cell(*handle));
-        cells.filter_map(foreign::read).collect()
+        cells.filter_map(remote::read).collect()
     }
 
-    /// Copies the foreign series of all writers but `writer`.
+    /// Copies the remote series of all writers but `writer`.
     pub(super) fn series_except(&self, id: CounterId, writer: u64) -> SmallVec<OwnedSeries, 1> {
         let mut others = SmallVec::new();
         self.visit_counter(id, |_, cell| {
@@ -308,7 +308,7 @@ impl Table {
         }
         let (mut newest_charge, mut rule) = (None, None);
         self.visit_counter(id, |_, cell| {
-            if let Some(series) = foreign::read(cell)
+            if let Some(series) = remote::read(cell)
                 && newest_charge.is_none_or(|newest| series.local_updated_at(now) > newest)
             {
                 newest_charge = Some(series.local_updated_at(now));
@@ -348,7 +348,7 @@ impl Table {
         writers
     }
 
-    /// Whether a foreign series or a tombstone of a counter must still be sent to the replicas. If so, the counter is
+    /// Whether a remote series or a tombstone of a counter must still be sent to the replicas. If so, the counter is
     /// already in the replication queue.
     pub(super) fn has_unsent_copy(&self, id: CounterId) -> bool {
         let mut found = false;
@@ -441,7 +441,7 @@ impl Table {
             self.ban_count = self.ban_count.saturating_add(is_ban(cell).into());
             match cell::role(cell) {
                 Role::Total => {}
-                Role::Foreign => self.foreign_count = self.foreign_count.saturating_add(1),
+                Role::Remote => self.remote_count = self.remote_count.saturating_add(1),
                 Role::Tombstone => self.tombstone_count = self.tombstone_count.saturating_add(1),
             }
         }
@@ -472,8 +472,8 @@ impl Table {
             self.tracked.count = self.tracked.count.saturating_sub(1);
         }
         match role {
-            Role::Total => self.raise_version_floor(version),
-            Role::Foreign => self.foreign_count = self.foreign_count.saturating_sub(1),
+            Role::Total => self.raise_highest_removed_version(version),
+            Role::Remote => self.remote_count = self.remote_count.saturating_sub(1),
             Role::Tombstone => self.tombstone_count = self.tombstone_count.saturating_sub(1),
         }
         let Some(arena) = self.arenas.get_mut(handle.arena()) else {
@@ -503,7 +503,7 @@ impl Table {
         let cells = self.cells().map(|(_, cell)| cell);
         let totals = cells.filter(|cell| cell::role(cell) == Role::Total);
         let highest_version = totals.map(cell::version).max();
-        self.raise_version_floor(highest_version.unwrap_or(0));
+        self.raise_highest_removed_version(highest_version.unwrap_or(0));
         self.clear();
     }
 
@@ -523,17 +523,17 @@ impl Table {
         }
     }
 
-    /// Removes a writer's foreign series or tombstone.
+    /// Removes a writer's remote series or tombstone.
     pub(super) fn remove_writer(&mut self, id: CounterId, writer: u64) {
         if let Some(handle) = self.writer_handle(id, writer) {
             self.remove(handle);
         }
     }
 
-    pub(super) fn remove_foreign(&mut self, id: CounterId) {
+    pub(super) fn remove_remote(&mut self, id: CounterId) {
         while let Some(handle) = self.handles_of(id).into_iter().find(|handle| {
             let cell = self.cell(*handle);
-            cell.is_some_and(|cell| cell::role(cell) == Role::Foreign)
+            cell.is_some_and(|cell| cell::role(cell) == Role::Remote)
         }) {
             self.remove(handle);
         }
@@ -543,7 +543,7 @@ impl Table {
     pub(super) fn clear(&mut self) {
         self.add_to(&self.accounts, -1);
         *self = Self {
-            version_floor: self.version_floor,
+            highest_removed_version: self.highest_removed_version,
             tracked: TrackedCounters {
                 slots: self.tracked.slots,
                 count: 0,
@@ -716,7 +716,7 @@ fn account_entry(cell: &[u64], sign: isize) -> (cell::Account, isize) {
     (cell::account_of(cell), bytes.saturating_mul(sign))
 }
 
-/// Whether a cell holds counts, as a total or a foreign series does.
+/// Whether a cell holds counts, as a total or a remote series does.
 fn is_live(cell: &[u64]) -> bool {
     cell::role(cell) != Role::Tombstone
 }

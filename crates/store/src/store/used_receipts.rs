@@ -24,7 +24,7 @@ use tollgate_limit::{
 pub(super) use self::fingerprints::Fingerprints;
 use super::{
     SLOTS_PER_SHARD, Store,
-    cell::{self, CounterId, foreign, total},
+    cell::{self, CounterId, remote, total},
     shard::Shard,
     slot_mask::SlotMask,
 };
@@ -196,7 +196,7 @@ fn sent_claim_time(shard: &Shard, now: Nanos, id: CounterId) -> Option<Nanos> {
     let mut is_sent = true;
     shard.table.visit_counter(id, |_, cell| {
         is_sent &= !cell::is_unsent(cell);
-        latest = latest.max(match foreign::read(cell) {
+        latest = latest.max(match remote::read(cell) {
             Some(series) => Some(series.local_updated_at(now)),
             None => total::read(cell).map(|state| {
                 let clock_lead = Nanos::new(total::clock_lead(cell));

@@ -119,7 +119,7 @@ fn lowest_limit(tiers: impl Iterator<Item = Tier>) -> Option<u64> {
 }
 
 /// The series that this node sends: its total, followed by the progress of the other writers that the total includes.
-/// `foreign` holds the series that were merged into the total.
+/// `remote` holds the series that were merged into the total.
 ///
 /// One of those may be a *baseline*. A node that cannot reach the key's owner starts its total from the owner's last
 /// known usage, and stores that usage as a series of [`BASELINE_WRITER`]. The owner already counts that usage, so it is
@@ -128,17 +128,17 @@ pub(crate) fn local_series(
     window: Window,
     total: CounterRef<'_>,
     now: Nanos,
-    foreign: &[SeriesRef<'_>],
+    remote: &[SeriesRef<'_>],
     writers: BucketWriters<'_>,
 ) -> SeriesWords {
     let mut local = SeriesWords::from(total.words);
-    if let Some(baseline) = foreign.iter().find(|it| it.writer == BASELINE_WRITER) {
+    if let Some(baseline) = remote.iter().find(|it| it.writer == BASELINE_WRITER) {
         layout::set_level(&mut local, level_without_baseline(total, *baseline, now));
     }
-    let received = foreign.iter().filter(|it| it.writer != BASELINE_WRITER);
+    let received = remote.iter().filter(|it| it.writer != BASELINE_WRITER);
     let own = WriterProgress::new(writers.local, layout::progress_of(total.words));
     let estimates = estimate::decode_all(received.copied(), now, own);
-    let included = estimate::foreign_progress(&estimates, writers.local, writers.deleted);
+    let included = estimate::remote_progress(&estimates, writers.local, writers.deleted);
     let mut listed: SmallVec<_, 4> = included.iter().collect();
     if listed.len() > MAX_OTHER_WRITERS {
         // A receiver applies the charges and refunds of the writers that are not listed, so both must leave the level.
@@ -222,7 +222,7 @@ impl TotalChange {
         let own = WriterProgress::new(writers.local, stored.progress);
         let old_series = estimate::decode_all(update.before(), now, own);
         let others_progress =
-            estimate::foreign_progress(&old_series, writers.local, writers.deleted_before);
+            estimate::remote_progress(&old_series, writers.local, writers.deleted_before);
         let elapsed = now.saturating_sub(total.updated_at);
         let old_level = stored.level_after(elapsed, stored.capped_limit(rate_cap));
         let old_total = Estimate {
@@ -230,7 +230,7 @@ impl TotalChange {
             own,
             others: others_progress.iter().collect(),
         };
-        // The old series may list this node's own charges, which `foreign_progress` skips. They are not new either.
+        // The old series may list this node's own charges, which `remote_progress` skips. They are not new either.
         let mut already_known = old_total.included();
         for estimate in &old_series {
             already_known.merge(estimate.others_without_deleted(writers.deleted_before));

@@ -39,26 +39,26 @@ fn sum_newest_window<'a>(series: impl Iterator<Item = SeriesRef<'a>>) -> WindowC
     newest
 }
 
-/// The local series: the total minus the `foreign` series of the same window.
+/// The local series: the total minus the `remote` series of the same window.
 pub(crate) fn local_series<'a>(
     total_words: &[u64],
-    foreign: impl Iterator<Item = SeriesRef<'a>>,
+    remote: impl Iterator<Item = SeriesRef<'a>>,
 ) -> SeriesWords {
     let Some(total) = WindowCount::decode(total_words) else {
         return SeriesWords::from(total_words);
     };
-    let foreign_count = foreign
+    let remote_count = remote
         .filter_map(|it| WindowCount::decode(it.words))
         .filter(|window| window.bounds() == total.bounds())
         .fold(0_i64, |sum, window| sum.saturating_add(window.count));
     let local = WindowCount {
-        count: total.count.saturating_sub(foreign_count),
+        count: total.count.saturating_sub(remote_count),
         ..total
     };
     SeriesWords::from(local.encode())
 }
 
-/// Updates a total when one foreign series changes.
+/// Updates a total when one remote series changes.
 pub(crate) fn update_total(total: CounterMut<'_>, now: Nanos, update: SeriesUpdate<'_>) {
     let local_words = local_series(total.words, update.before());
     let local = SeriesRef::from_total(*total.updated_at, &local_words);

@@ -1,11 +1,11 @@
 //! Merges the replicas of a sliding log, or of a concurrency limit's permits, into one list of entries.
 //!
 //! The local series is not stored, but recovered by subtraction. With entries written as `cost@instant`, a total is
-//! updated like this when a foreign series changes:
+//! updated like this when a remote series changes:
 //!
 //! ```text
-//! total {2@10, 3@20} - old foreign {3@20}       = local {2@10}
-//! local {2@10}       + new foreign {3@20, 1@30} = total {2@10, 3@20, 1@30}
+//! total {2@10, 3@20} - old remote {3@20}       = local {2@10}
+//! local {2@10}       + new remote {3@20, 1@30} = total {2@10, 3@20, 1@30}
 //! ```
 //!
 //! [`Entries`] does this arithmetic on the local clock. It also matches refunds, which are entries with a negative
@@ -13,7 +13,7 @@
 //! ring buffer of entries.
 //!
 //! Invariants:
-//! - An update exchanges a foreign series and keeps the local one. So the order of deliveries does not matter, except
+//! - An update exchanges a remote series and keeps the local one. So the order of deliveries does not matter, except
 //!   that it can decide which of two nearly simultaneous charges a refund cancels.
 //! - A total's `updated_at` is no earlier than any of its entries. If the clock has gone back, a merge uses that time
 //!   in place of `now`, because [`Entries`] would date later entries back to `now`.
@@ -48,7 +48,7 @@ pub(crate) fn build_total(
     write_total(total, now, Entries::sum_of(kind, all.iter().copied(), now));
 }
 
-/// Updates a total when one foreign series is added, replaced or deleted.
+/// Updates a total when one remote series is added, replaced or deleted.
 pub(crate) fn update_total(
     kind: EntryKind,
     mut total: CounterMut<'_>,
@@ -56,14 +56,14 @@ pub(crate) fn update_total(
     update: SeriesUpdate<'_>,
 ) {
     let now = now.max(*total.updated_at);
-    let (all_foreign_before, all_foreign_after) = (update.before(), update.after());
-    if let Some(last_foreign_charge) = last_update(all_foreign_after.clone(), now) {
-        total.advance_to(last_foreign_charge);
+    let (all_remote_before, all_remote_after) = (update.before(), update.after());
+    if let Some(last_remote_charge) = last_update(all_remote_after.clone(), now) {
+        total.advance_to(last_remote_charge);
     }
 
-    let mut local = local_entries(kind, total.view(), now, all_foreign_before);
+    let mut local = local_entries(kind, total.view(), now, all_remote_before);
     local.realign_refunds(update, now);
-    let mut entries = Entries::sum_of(kind, all_foreign_after, now);
+    let mut entries = Entries::sum_of(kind, all_remote_after, now);
     entries.add(local);
     write_total(total, now, entries);
 }
@@ -84,10 +84,10 @@ pub(crate) fn local_series(
     kind: EntryKind,
     total: CounterRef<'_>,
     now: Nanos,
-    foreign: &[SeriesRef<'_>],
+    remote: &[SeriesRef<'_>],
 ) -> SeriesWords {
     let now = now.max(total.updated_at);
-    let mut local = local_entries(kind, total, now, foreign.iter().copied());
+    let mut local = local_entries(kind, total, now, remote.iter().copied());
     local.shrink_to(max_entries());
     let mut words = SeriesWords::new();
     words.resize(words_for(local.len()), 0);
@@ -95,16 +95,16 @@ pub(crate) fn local_series(
     words
 }
 
-/// The total minus all `foreign` series.
+/// The total minus all `remote` series.
 fn local_entries<'a>(
     kind: EntryKind,
     total: CounterRef<'_>,
     now: Nanos,
-    foreign: impl Iterator<Item = SeriesRef<'a>>,
+    remote: impl Iterator<Item = SeriesRef<'a>>,
 ) -> Entries {
     let total = SeriesRef::from_total(total.updated_at, total.words);
     let mut entries = Entries::read(kind, [total].into_iter(), now);
-    entries.subtract(Entries::sum_of(kind, foreign, now));
+    entries.subtract(Entries::sum_of(kind, remote, now));
     entries.drop_expired(now);
     entries
 }

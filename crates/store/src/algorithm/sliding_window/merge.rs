@@ -4,12 +4,12 @@
 //! last charge, made at `updated_at`. A `Grid` says where the slices begin. Counts are `i64`s, stored as `u64`s.
 //!
 //! Each series is a ring, and so is the total. The local series is not stored: it is the total minus the
-//! [`ForeignSum`]. So when a foreign series changes, [`update_total`] subtracts the old sum and adds the new one.
+//! [`RemoteSum`]. So when a remote series changes, [`update_total`] subtracts the old sum and adds the new one.
 //!
 //! A count can be negative. Say node B charges 5, the key moves to this node, and the caller asks for a refund. The
 //! total falls to 0 while B's series still says 5, so the local series now holds -5 in that slice.
 //!
-//! Each node cuts time into slices by its own clock, so a [`SliceMapper`] finds the local slice for each foreign one.
+//! Each node cuts time into slices by its own clock, so a [`SliceMapper`] finds the local slice for each remote one.
 //! The result depends on the network delay, so B's 5 may land in another local slice when B's series arrives again.
 //! The -5 must then move with the 5. Otherwise the refunded charge would count again.
 //!
@@ -46,29 +46,29 @@ pub(crate) fn build_total(
     total.words.fill(0);
     let mut ring = Ring::new(grid, total.words);
     ring.hints.adopt_limit(params.limit);
-    ForeignSum::new(SliceMapper::new(grid, now), series).add_to(&mut ring, in_ring);
+    RemoteSum::new(SliceMapper::new(grid, now), series).add_to(&mut ring, in_ring);
 }
 
-/// The local series: the total minus the `foreign` series.
+/// The local series: the total minus the `remote` series.
 pub(crate) fn local_series(
     params: &SlidingWindow,
     total: CounterRef<'_>,
-    foreign: &[SeriesRef<'_>],
+    remote: &[SeriesRef<'_>],
 ) -> SeriesWords {
     let mut local = SeriesWords::from(total.words);
-    if !foreign.is_empty() {
+    if !remote.is_empty() {
         let grid = grid_of(params);
         // A mapper needs the current time only to keep counts out of the future. No count in the total is later than
         // `updated_at`, so passing that time finds the same slices to which the counts were added.
         let mapper = SliceMapper::new(grid, total.updated_at);
         let in_ring = SliceRange::of_ring(grid, total.updated_at);
         let mut ring = Ring::new(grid, &mut local);
-        ForeignSum::new(mapper, foreign.iter().copied()).subtract_from(&mut ring, in_ring);
+        RemoteSum::new(mapper, remote.iter().copied()).subtract_from(&mut ring, in_ring);
     }
     local
 }
 
-/// Updates a total when one foreign series changes from `update.old` to `update.new`.
+/// Updates a total when one remote series changes from `update.old` to `update.new`.
 pub(crate) fn update_total(
     params: &SlidingWindow,
     total: CounterMut<'_>,
@@ -81,9 +81,9 @@ pub(crate) fn update_total(
     let now = now.max(*updated_at);
     let mapper = SliceMapper::new(grid, now);
 
-    // 1. Subtract all foreign series as they were before the update. That leaves the local series in the ring.
+    // 1. Subtract all remote series as they were before the update. That leaves the local series in the ring.
     let in_old_ring = SliceRange::of_ring(grid, *updated_at);
-    ForeignSum::new(mapper, update.before()).subtract_from(ring, in_old_ring);
+    RemoteSum::new(mapper, update.before()).subtract_from(ring, in_old_ring);
 
     // 2. Advance the ring to the new version's last charge, if that is later. Advancing erases the oldest slices, so
     // the refunds that must move are taken out first, and put into their new slices afterwards.
@@ -107,11 +107,11 @@ pub(crate) fn update_total(
         }
     }
 
-    // 3. Add all foreign series as they are after the update. That makes the ring a total again.
-    let foreign = ForeignSum::new(mapper, update.after());
-    foreign.add_to(ring, in_new_ring);
+    // 3. Add all remote series as they are after the update. That makes the ring a total again.
+    let remote = RemoteSum::new(mapper, update.after());
+    remote.add_to(ring, in_new_ring);
     // Other nodes can refund this node's charges too, and such a refund may have landed one slice before its charge.
-    foreign.move_local_charges_to_refunds(ring, in_new_ring);
+    remote.move_local_charges_to_refunds(ring, in_new_ring);
 }
 
 /// Units that move from one local slice to another.
@@ -122,7 +122,7 @@ struct Move {
     units: i64,
 }
 
-/// The charges that land in another local slice in the `new` version of a foreign series than in the `old` one.
+/// The charges that land in another local slice in the `new` version of a remote series than in the `old` one.
 fn moved_charges(
     mapper: SliceMapper,
     old: SeriesRef<'_>,
@@ -130,7 +130,7 @@ fn moved_charges(
 ) -> impl Iterator<Item = Move> {
     mapper.slices_of(old).filter_map(move |before| {
         let mut new_slices = mapper.slices_of(new);
-        let after = new_slices.find(|it| it.foreign_slice == before.foreign_slice)?;
+        let after = new_slices.find(|it| it.remote_slice == before.remote_slice)?;
         let (from, to) = (before.local_slice, after.local_slice);
         // If the count has changed, only the units that are in both versions have moved.
         let units = before.count.min(after.count).max(0);
@@ -199,28 +199,28 @@ pub(crate) fn expires_at(params: &SlidingWindow, series: SeriesRef<'_>) -> Nanos
 ///
 /// An update computes the old sum anew, so the sum must depend on the series alone: not on their order or on the ring.
 ///
-/// A foreign slice can overlap two local slices. Its whole count goes to the newer one, and thus never expires early.
-/// Say slices last 10 s, and a foreign slice covers 13..23 s on the local clock. Its count goes to 20..30. But if the
+/// A remote slice can overlap two local slices. Its whole count goes to the newer one, and thus never expires early.
+/// Say slices last 10 s, and a remote slice covers 13..23 s on the local clock. Its count goes to 20..30. But if the
 /// slice's last charge was at 17 s, the count goes to 10..20.
 ///
 /// A negative count is a refund of a charge that a different node made. That charge may be in either of the two
 /// overlapped slices. The refund lowers the older slice first, because what remains then expires later: if the slices
 /// hold 2 and 4, a refund of 5 leaves 0 and 1. The charge is sought in two steps:
 ///
-/// 1. [`ForeignSum::new`] takes the refund from the foreign charges. Any rest is *unmatched*, and stays in the sum as a
+/// 1. [`RemoteSum::new`] takes the refund from the remote charges. Any rest is *unmatched*, and stays in the sum as a
 ///    negative count in the older slice. There it cancels local charges when the sum is added to the ring.
-/// 2. [`ForeignSum::move_local_charges_to_refunds`] then looks for local charges in the newer slice.
+/// 2. [`RemoteSum::move_local_charges_to_refunds`] then looks for local charges in the newer slice.
 #[derive(Clone, Debug, Default)]
-struct ForeignSum {
+struct RemoteSum {
     /// One for each slice, in order of time.
     charges: SmallVec<SliceCount, 12>,
     /// What remains of the refunds after they were taken from `charges`.
     unmatched_refunds: SmallVec<Refund, 2>,
-    /// Each foreign slice that has a hint.
+    /// Each remote slice that has a hint.
     hinted: SmallVec<LocalPart, 12>,
 }
 
-impl ForeignSum {
+impl RemoteSum {
     /// Adds up `series`, and cancels their refunds against their charges.
     fn new<'a>(mapper: SliceMapper, series: impl Iterator<Item = SeriesRef<'a>>) -> Self {
         let mut sum = Self::default();
@@ -250,7 +250,7 @@ impl ForeignSum {
             }));
         }
         sum.add_up_charges_by_slice();
-        sum.cancel_foreign_charges();
+        sum.cancel_remote_charges();
         sum
     }
 
@@ -267,7 +267,7 @@ impl ForeignSum {
 
     /// Takes each refund from the charges that it overlaps. Refunds go in order of time, so that the order of the
     /// series does not matter.
-    fn cancel_foreign_charges(&mut self) {
+    fn cancel_remote_charges(&mut self) {
         self.unmatched_refunds.sort_unstable();
         for refund in &mut self.unmatched_refunds {
             let SliceRange { oldest, newest } = refund.overlap;
@@ -289,13 +289,13 @@ impl ForeignSum {
             let part = ring.slice(slice)?;
             Some(LocalPart { slice, part, rate })
         });
-        let foreign = self.hinted.iter().copied();
+        let remote = self.hinted.iter().copied();
         let mut parts: SmallVec<LocalPart, 24> = local
-            .chain(foreign.filter(|it| in_ring.contains(it.slice)))
+            .chain(remote.filter(|it| in_ring.contains(it.slice)))
             .collect();
-        for foreign in self.counts_within(in_ring) {
-            update_count(ring.counts, foreign.slice, |it| {
-                it.saturating_add(foreign.count)
+        for remote in self.counts_within(in_ring) {
+            update_count(ring.counts, remote.slice, |it| {
+                it.saturating_add(remote.count)
             });
         }
         set_hints(ring, &mut parts);
@@ -384,7 +384,7 @@ struct SliceCount {
     count: i64,
 }
 
-/// A foreign slice with a negative count. Sorts by time.
+/// A remote slice with a negative count. Sorts by time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Refund {
     overlap: SliceRange,
@@ -413,11 +413,11 @@ impl SliceRange {
     }
 }
 
-/// Maps foreign slices to local ones.
+/// Maps remote slices to local ones.
 #[derive(Clone, Copy, Debug)]
 struct SliceMapper {
     grid: Grid,
-    /// Foreign times are clamped to this local time, so that no charge lies in the future.
+    /// Remote times are clamped to this local time, so that no charge lies in the future.
     not_after: Nanos,
 }
 
@@ -445,18 +445,18 @@ impl SliceMapper {
             .map(|time| self.grid.slice_at(Nanos::new(time)))
     }
 
-    fn map(self, series: SeriesRef<'_>, foreign_slice: u64) -> Option<MappedSlice> {
+    fn map(self, series: SeriesRef<'_>, remote_slice: u64) -> Option<MappedSlice> {
         let grid = self.grid;
         let (counts, hints) = ring::read(grid, series.words);
-        let count = count_at(counts, foreign_slice);
-        let hint = hints.of(foreign_slice, units_in(count));
+        let count = count_at(counts, remote_slice);
+        let hint = hints.of(remote_slice, units_in(count));
         if count == 0 && hint.is_none() {
             return None;
         }
         let last_offset = grid.width.get().saturating_sub(1);
         let local_time = |offset: u64| {
             let offset = Nanos::new(offset.min(last_offset));
-            let time = grid.start_of(foreign_slice).saturating_add(offset);
+            let time = grid.start_of(remote_slice).saturating_add(offset);
             series.local_time(time.min(series.updated_at), self.not_after)
         };
         let local_slice = grid.slice_at(local_time(hint.map_or(last_offset, |hint| hint.last)));
@@ -466,7 +466,7 @@ impl SliceMapper {
             ..hint
         };
         Some(MappedSlice {
-            foreign_slice,
+            remote_slice,
             count,
             overlap: SliceRange {
                 oldest: grid.slice_at(local_time(0)),
@@ -481,7 +481,7 @@ impl SliceMapper {
 #[derive(Clone, Copy, Debug)]
 struct MappedSlice {
     /// Its number by the other node's clock.
-    foreign_slice: u64,
+    remote_slice: u64,
     count: i64,
     /// The one or two local slices that it overlaps.
     overlap: SliceRange,

@@ -89,7 +89,7 @@ struct Sent {
 
 /// A stored series of another writer.
 #[derive(Clone, Debug)]
-struct Foreign {
+struct Remote {
     writer: usize,
     version: u64,
     updated_at: Nanos,
@@ -97,7 +97,7 @@ struct Foreign {
     words: SeriesWords,
 }
 
-impl Foreign {
+impl Remote {
     fn as_series(&self) -> SeriesRef<'_> {
         SeriesRef {
             writer: self.writer as u64,
@@ -117,7 +117,7 @@ struct Node {
     clock_lead: u64,
     version: u64,
     total: Option<OwnedCounter>,
-    foreign: BTreeMap<usize, Foreign>,
+    remote: BTreeMap<usize, Remote>,
 }
 
 impl Node {
@@ -128,7 +128,7 @@ impl Node {
             clock_lead,
             version: 0,
             total: None,
-            foreign: BTreeMap::new(),
+            remote: BTreeMap::new(),
         }
     }
 
@@ -154,11 +154,11 @@ impl Node {
         change(self.total.insert(total).edit(), at)
     }
 
-    /// The stored total, or else one built from the foreign series.
+    /// The stored total, or else one built from the remote series.
     fn current_total(&self, now: u64) -> OwnedCounter {
         let at = self.at(now);
         self.total.clone().unwrap_or_else(|| {
-            let series: Vec<_> = self.foreign.values().map(Foreign::as_series).collect();
+            let series: Vec<_> = self.remote.values().map(Remote::as_series).collect();
             let mut total = empty_total(&self.rule, at, &series);
             build_total(&self.rule, total.edit(), at, &series, &[]);
             total
@@ -192,9 +192,9 @@ impl Node {
 
     fn own(&self, now: u64) -> SeriesWords {
         let total = self.current_total(now);
-        let foreign: Vec<_> = self.foreign.values().map(Foreign::as_series).collect();
+        let remote: Vec<_> = self.remote.values().map(Remote::as_series).collect();
         let (at, writers) = (self.at(now), self.writers());
-        local_series(&self.rule, total.view(), at, &foreign, writers)
+        local_series(&self.rule, total.view(), at, &remote, writers)
     }
 
     /// The sum of its own series.
@@ -217,11 +217,11 @@ impl Node {
         CounterUsage::at(&self.rule, total.view(), self.at(now)).used()
     }
 
-    /// Exports the foreign series and then its own.
+    /// Exports the remote series and then its own.
     fn send(&self, now: u64) -> Vec<Sent> {
         let clock = self.at(now).now.as_nanos();
         let mut sent: Vec<_> = self
-            .foreign
+            .remote
             .iter()
             .map(|(writer, series)| Sent {
                 writer: *writer,
@@ -251,35 +251,35 @@ impl Node {
 
     fn merge_with_offset(&mut self, now: u64, sent: &Sent, offset: u64) {
         assert!(super::is_valid(&self.rule, &sent.words), "{sent:?}");
-        let known = self.foreign.get(&sent.writer).map(|series| series.version);
+        let known = self.remote.get(&sent.writer).map(|series| series.version);
         if sent.writer == self.number || known >= Some(sent.version) {
             return;
         }
         let at = self.at(now);
-        let new = Foreign {
+        let new = Remote {
             writer: sent.writer,
             version: sent.version,
             updated_at: sent.updated_at,
             offset,
             words: sent.words.clone(),
         };
-        let old = self.foreign.remove(&sent.writer);
+        let old = self.remote.remove(&sent.writer);
         let writers = self.writers();
         if let Some(total) = &mut self.total {
             let length = words_needed(&self.rule, Some(&total.words), &[new.as_series()]);
             if length > total.words.len() {
                 grow(total, length);
             }
-            let others: Vec<_> = self.foreign.values().map(Foreign::as_series).collect();
+            let others: Vec<_> = self.remote.values().map(Remote::as_series).collect();
             let update = SeriesUpdate {
                 writer: new.as_series().writer,
                 others: &others,
-                old: old.as_ref().map(Foreign::as_series),
+                old: old.as_ref().map(Remote::as_series),
                 new: Some(new.as_series()),
             };
             update_total(&self.rule, total.edit(), at, update, writers);
         }
-        self.foreign.insert(sent.writer, new);
+        self.remote.insert(sent.writer, new);
     }
 }
 

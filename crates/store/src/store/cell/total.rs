@@ -30,7 +30,7 @@ use tollgate_limit::{
 };
 
 use super::{
-    ClockLead, CounterId, EXPLICIT_WRITER_FLAG, HEADER_WORDS, Header, INCLUDES_FOREIGN_FLAG, META,
+    ClockLead, CounterId, EXPLICIT_WRITER_FLAG, HEADER_WORDS, Header, INCLUDES_REMOTE_FLAG, META,
     RECORDED_CAPACITY, ROLE_WORD, TIME, VERSION_SHIFT, WINDOW, body_mut, body_range, extra_field,
     has_flag, init_extra_field, is_packed, length, packed, recorded_capacity, set_flag, set_word,
     word,
@@ -187,7 +187,7 @@ pub(in crate::store) fn apply_update(
     if has_adopted_rule {
         set_recorded_capacity(total, capacity);
     }
-    set_includes_foreign(total);
+    set_includes_remote(total);
 }
 
 /// Runs a change that leaves this store's own counts as they are, and so keeps the version.
@@ -298,17 +298,17 @@ pub(in crate::store) fn clock(total: &[u64], store_clock: ClockReading) -> Clock
 ///
 /// The evictor keeps such a total even at zero, until its charges have expired. The zero may be B's charge of 5 and
 /// this store's refund of 5. Without the total, the refund would be lost and B's charge would count again.
-pub(in crate::store) fn includes_foreign(total: &[u64]) -> bool {
-    has_flag(total, INCLUDES_FOREIGN_FLAG)
+pub(in crate::store) fn includes_remote(total: &[u64]) -> bool {
+    has_flag(total, INCLUDES_REMOTE_FLAG)
 }
 
-pub(in crate::store) fn set_includes_foreign(total: &mut [u64]) {
-    set_flag(total, INCLUDES_FOREIGN_FLAG);
+pub(in crate::store) fn set_includes_remote(total: &mut [u64]) {
+    set_flag(total, INCLUDES_REMOTE_FLAG);
 }
 
 /// Gives any total the same protection at zero, with the same flag.
 pub(in crate::store) fn keep_at_zero(total: &mut [u64]) {
-    set_flag(total, INCLUDES_FOREIGN_FLAG);
+    set_flag(total, INCLUDES_REMOTE_FLAG);
 }
 
 /// The flags, version, clock lead and unsent units of a total, which must survive a move to a longer cell.

@@ -2,7 +2,7 @@
 //!
 //! A cell records the rule that last charged it, and is judged under that rule. A cell without a rule holds a ban.
 //!
-//! The parameter `local` is the current time on this store's clock. A total or a foreign series may keep its times on
+//! The parameter `local` is the current time on this store's clock. A total or a remote series may keep its times on
 //! another clock. Its usage is then computed on that clock, but the times in the resulting class are local.
 
 use tollgate_limit::{Algorithm, Nanos, Rule, series::SeriesRef};
@@ -12,7 +12,7 @@ use crate::{
     counter::{ClockReading, CounterRef, CounterUsage, merge},
     store::{
         ban,
-        cell::{self, CounterId, Role, foreign, tombstone::Tombstone, total},
+        cell::{self, CounterId, Role, remote, tombstone::Tombstone, total},
         table::Table,
     },
 };
@@ -42,10 +42,10 @@ impl EvictionClass {
         match cell::role(cell) {
             Role::Total => Some(Self::of_total(cell, local)),
             Role::Tombstone => Some(Self::of_tombstone(table, cell, local.now)),
-            Role::Foreign => {
-                let class = Self::of_foreign(cell, local);
+            Role::Remote => {
+                let class = Self::of_remote(cell, local);
                 let id = CounterId::of_cell(cell)?;
-                // A total includes the counts of its foreign series, so they are evicted together. An empty series adds
+                // A total includes the counts of its remote series, so they are evicted together. An empty series adds
                 // nothing to the total any more, so it may go alone.
                 let goes_with_total = class != Self::Empty && table.total(id).is_some();
                 (!goes_with_total).then_some(class)
@@ -66,9 +66,9 @@ impl EvictionClass {
         }
     }
 
-    /// Whether [`of`](Self::of) gives `Empty`. This is faster for a foreign series, where only the expiry matters.
+    /// Whether [`of`](Self::of) gives `Empty`. This is faster for a remote series, where only the expiry matters.
     pub(in crate::store) fn is_empty(table: &Table, cell: &[u64], local: ClockReading) -> bool {
-        if let Some(series) = foreign::read(cell)
+        if let Some(series) = remote::read(cell)
             && let Some(rule) = cell::rule_of(cell)
         {
             return merge::expires_at(&rule, local, series) <= local.now;
@@ -95,9 +95,9 @@ impl EvictionClass {
         Self::of_usage(&usage, rule.capacity(), local_updated_at)
     }
 
-    /// The class of a foreign series, ignoring the counter's other series. Counts are `Empty` only once expired.
-    pub(in crate::store) fn of_foreign(cell: &[u64], local: ClockReading) -> Self {
-        let Some(series) = foreign::read(cell) else {
+    /// The class of a remote series, ignoring the counter's other series. Counts are `Empty` only once expired.
+    pub(in crate::store) fn of_remote(cell: &[u64], local: ClockReading) -> Self {
+        let Some(series) = remote::read(cell) else {
             return Self::Empty;
         };
         let writer_now = to_writer_clock(series, local.now);
@@ -171,7 +171,7 @@ pub(in crate::store) fn empty_at(cell: &[u64], local: ClockReading) -> Nanos {
             }
             None => ban::level_zero_at(state.words, 0),
         }),
-        Role::Foreign => foreign::read(cell).map(|series| match cell::rule_of(cell) {
+        Role::Remote => remote::read(cell).map(|series| match cell::rule_of(cell) {
             Some(rule) => merge::expires_at(&rule, local, series),
             None => ban::level_zero_at(series.words, series.clock_offset),
         }),
@@ -187,7 +187,7 @@ pub(in crate::store) fn empty_at(cell: &[u64], local: ClockReading) -> Nanos {
 ///
 /// In both cases, the total is needed only until the charge would have expired.
 fn may_hide_a_refund(cell: &[u64], local: ClockReading) -> bool {
-    (total::includes_foreign(cell) || cell::is_unsent(cell)) && is_unexpired_total(cell, local)
+    (total::includes_remote(cell) || cell::is_unsent(cell)) && is_unexpired_total(cell, local)
 }
 
 /// Whether the cell is a total of which an older copy could still count.

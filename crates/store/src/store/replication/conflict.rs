@@ -2,8 +2,8 @@
 //!
 //! A series that comes back to its writer is usually just an echo, and is ignored.
 //!
-//! But say this store, A, is a key's holder. A partition makes node B believe that A has stopped, so B becomes the
-//! holder too. To save memory, B goes on writing the series under A's id. A later receives counts at a higher version
+//! But say this store, A, is a key's owner. A partition makes node B believe that A has stopped, so B becomes the
+//! owner too. To save memory, B goes on writing the series under A's id. A later receives counts at a higher version
 //! than its own. Only one of the two versions can survive, and the one with more units wins.
 //!
 //! Charges that were made during the partition are then lost. That is a *conflict*, and it is counted for the operator.
@@ -54,8 +54,8 @@ pub(super) fn resolve(
         return Some(resolve_tombstone(shard, at, incoming, local_version));
     };
 
-    // A peer can only go on writing a holder's series, and raises the version when it does. Anything else is an echo.
-    if !incoming.is_from_holder() || version <= local_version {
+    // A peer can only go on writing an owner's series, and raises the version when it does. Anything else is an echo.
+    if !incoming.is_from_owner() || version <= local_version {
         return Some(MergeOutcome::Own);
     }
     conflicts.fetch_add(1, Ordering::Relaxed);

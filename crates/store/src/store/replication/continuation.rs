@@ -1,4 +1,4 @@
-//! Lets a key's new holder go on writing the previous holder's series, instead of starting another.
+//! Lets a key's new owner go on writing the previous owner's series, instead of starting another.
 //!
 //! Every store keeps the highest version under each writer id, so every further id costs memory on every replica.
 //!
@@ -21,16 +21,16 @@ use crate::{
     counter::{ClockReading, merge},
     sabotage::{self, Sabotage},
     store::{
-        cell::{CounterId, foreign::OwnedSeries, total},
+        cell::{CounterId, remote::OwnedSeries, total},
         memory_budget::Priority,
         shard::{
             Shard, room,
-            writer_ids::{is_holder_series, version_above_copies},
+            writer_ids::{is_owner_series, version_above_copies},
         },
     },
 };
 
-/// Whether this store may take the counter's earlier holders for stopped, in a slot that `Slots::continuable` names.
+/// Whether this store may take the counter's earlier owners for stopped, in a slot that `Slots::continuable` names.
 /// If one has not stopped, charges are lost. Unless the slot is exclusive, only a counter that could be evicted is
 /// worth that risk.
 pub(in crate::store) fn is_worth_the_risk(shard: &Shard, id: CounterId) -> bool {
@@ -39,7 +39,7 @@ pub(in crate::store) fn is_worth_the_risk(shard: &Shard, id: CounterId) -> bool 
 }
 
 /// Continues a series of a counter that has no total. Returns false if the store must start a series of its own,
-/// because an earlier holder may still be writing or no series can be continued.
+/// because an earlier owner may still be writing or no series can be continued.
 pub(in crate::store) fn continue_if_allowed(
     shard: &mut Shard,
     at: ClockReading,
@@ -77,16 +77,16 @@ pub(in crate::store) fn continue_if_allowed(
     true
 }
 
-/// The oldest series of a holder, and an unexpired one if there is any.
+/// The oldest series of an owner, and an unexpired one if there is any.
 fn choose_base<'a>(
     rule: &Rule,
     at: ClockReading,
     series: &'a [OwnedSeries],
 ) -> Option<&'a OwnedSeries> {
-    let of_holders = series
+    let of_owners = series
         .iter()
-        .filter(|it| is_holder_series(it.writer, it.version));
-    of_holders.min_by_key(|it| seniority(rule, at, it.borrowed()))
+        .filter(|it| is_owner_series(it.writer, it.version));
+    of_owners.min_by_key(|it| seniority(rule, at, it.borrowed()))
 }
 
 /// Sorts the oldest series first, and the expired ones last.

@@ -4,12 +4,12 @@
 //!
 //! | Cell | Content | Example |
 //! | --- | --- | --- |
-//! | *Total* | This store's own counts plus all foreign series | 9 units |
-//! | *Foreign series* | A read-only copy of a series, usually received from another store | B's 5 units |
+//! | *Total* | This store's own counts plus all remote series | 9 units |
+//! | *Remote series* | A read-only copy of a series, usually received from another store | B's 5 units |
 //! | *Tombstone* | A marker that a series is deleted | C's series |
 //!
 //! The example is exported as three series: this store's 4 units, B's 5, and the tombstone. This store's own series,
-//! the *local series*, has no cell. It is computed as the total minus the foreign series.
+//! the *local series*, has no cell. It is computed as the total minus the remote series.
 //!
 //! The counters to export are either those in given slots, or those in the *outbox*, the queue of changed counters.
 //! Only an export from the outbox marks them as sent.
@@ -35,7 +35,7 @@ use crate::{
         arena::Handle,
         cell::{
             self, CounterId, Identity, Part, Role,
-            foreign::{self, OwnedSeries},
+            remote::{self, OwnedSeries},
             total,
         },
         shard::Shard,
@@ -62,7 +62,7 @@ pub(in crate::store) enum CounterFilter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store) enum Scope {
     AllWriters,
-    /// The local series, and the *retired* ones: former local series, which this store now keeps as foreign series.
+    /// The local series, and the *retired* ones: former local series, which this store now keeps as remote series.
     LocalWriter,
 }
 
@@ -168,9 +168,9 @@ fn is_selected(cell: &[u64], filter: CounterFilter) -> bool {
         CounterFilter::UnsentReplicated => must_replicate(),
         CounterFilter::Urgent => match cell::role(cell) {
             Role::Total => total::is_urgent(cell),
-            // A reset must reach the replicas at once. A foreign series is only passed on, which can wait.
+            // A reset must reach the replicas at once. A remote series is only passed on, which can wait.
             Role::Tombstone => must_replicate(),
-            Role::Foreign => false,
+            Role::Remote => false,
         },
     }
 }
@@ -215,7 +215,7 @@ impl<'a> StoredCounter<'a> {
         let total = self.total();
         let local = total.and_then(|total| self.total_to_series(now, total));
         let table = &self.shard.table;
-        if table.foreign_count() == 0 && table.tombstone_count() == 0 {
+        if table.remote_count() == 0 && table.tombstone_count() == 0 {
             return out.extend(local);
         }
         let local_writer = total.map(|total| self.shard.writer_ids.of_total(self.key, total));
@@ -226,7 +226,7 @@ impl<'a> StoredCounter<'a> {
         // 0.11.0 leaves tombstones for the parts of a sum. Without the sum, they would delete its units.
         let is_part = |tombstone: &&[u64]| {
             let mut live = self
-                .cells(Role::Foreign)
+                .cells(Role::Remote)
                 .map(cell::writer)
                 .chain(local_writer);
             live.any(|sum| supersedes(sum, cell::writer(tombstone)))
@@ -236,12 +236,12 @@ impl<'a> StoredCounter<'a> {
         // the tombstones. It must then get the largest series, or the sum could pass over that.
         out.extend(deleted.into_iter().filter_map(to_series));
         out.extend(local);
-        let mut foreign: SmallVec<_, INLINE_CELLS> = self.cells(Role::Foreign).collect();
-        foreign.sort_by_cached_key(|cell| Reverse(charged_units(cell)));
-        out.extend(foreign.into_iter().chain(parts).filter_map(to_series));
+        let mut remote: SmallVec<_, INLINE_CELLS> = self.cells(Role::Remote).collect();
+        remote.sort_by_cached_key(|cell| Reverse(charged_units(cell)));
+        out.extend(remote.into_iter().chain(parts).filter_map(to_series));
     }
 
-    /// Computes the local series: the counter's total minus its foreign series.
+    /// Computes the local series: the counter's total minus its remote series.
     fn local_series(&self, now: Nanos, total: &[u64]) -> Option<OwnedSeries> {
         let state = total::read(total)?;
         let writer = self.shard.writer_ids.of_total(self.key, total);
@@ -250,16 +250,16 @@ impl<'a> StoredCounter<'a> {
                 // Subtract on the total's clock. A sliding window that came from another store keeps its own clock.
                 let at = total::clock(total, self.shard.clock(now));
                 let lead = total::clock_lead(total);
-                let foreign = self.cells(Role::Foreign).filter_map(foreign::read);
-                let foreign: SmallVec<SeriesRef<'_>, INLINE_CELLS> =
-                    foreign.map(|series| series.ahead_by(lead)).collect();
+                let remote = self.cells(Role::Remote).filter_map(remote::read);
+                let remote: SmallVec<SeriesRef<'_>, INLINE_CELLS> =
+                    remote.map(|series| series.ahead_by(lead)).collect();
                 // Only a token or leaky bucket uses the writer ids, for its record of each live writer's charges.
                 let deleted: SmallVec<u64, 2> =
                     self.cells(Role::Tombstone).map(cell::writer).collect();
                 let writers = BucketWriters::new(writer, &deleted);
-                merge::local_series(&rule, state, at, &foreign, writers)
+                merge::local_series(&rule, state, at, &remote, writers)
             }
-            // Only a ban has no rule. Bans do not add up, so this total includes no foreign series.
+            // Only a ban has no rule. Bans do not add up, so this total includes no remote series.
             None => SeriesWords::from(state.words),
         };
         Some(OwnedSeries {
@@ -289,9 +289,9 @@ impl<'a> StoredCounter<'a> {
         })
     }
 
-    /// Converts a foreign series or a tombstone.
+    /// Converts a remote series or a tombstone.
     fn read_only_cell_to_series(&self, now: Nanos, cell: &[u64]) -> Option<Series> {
-        let (clock, body) = match foreign::read(cell) {
+        let (clock, body) = match remote::read(cell) {
             Some(series) => {
                 let counts = Body::Counts {
                     seen: cell::recorded_capacity(cell),
@@ -316,11 +316,11 @@ impl<'a> StoredCounter<'a> {
 fn charged_units(cell: &[u64]) -> Option<u64> {
     Some(merge::charged_units(
         &cell::rule_of(cell)?,
-        foreign::read(cell)?,
+        remote::read(cell)?,
     ))
 }
 
-/// Whether to export a foreign series or a tombstone. `local_writer` is the id of the local series, if there is one.
+/// Whether to export a remote series or a tombstone. `local_writer` is the id of the local series, if there is one.
 fn must_export(cell: &[u64], scope: Scope, local_writer: Option<u64>) -> bool {
     let writer = cell::writer(cell);
     // This reserved id holds usage that another node reported. That node still counts it, so it must not be sent back.
@@ -331,7 +331,7 @@ fn must_export(cell: &[u64], scope: Scope, local_writer: Option<u64>) -> bool {
     if Some(writer) == local_writer {
         return false;
     }
-    scope == Scope::AllWriters || foreign::is_retired(cell)
+    scope == Scope::AllWriters || remote::is_retired(cell)
 }
 
 /// The current reading of a series' clock. With `now` at 50 s and an offset of -3 s (in two's complement), it is 53 s.
@@ -339,7 +339,7 @@ const fn writer_clock(now: Nanos, clock_offset: u64) -> u64 {
     now.as_nanos().wrapping_sub(clock_offset)
 }
 
-/// The counts of a foreign series, without the spare words that its cell has for growth.
+/// The counts of a remote series, without the spare words that its cell has for growth.
 fn without_padding(cell: &[u64], words: &[u64]) -> SeriesWords {
     let in_use = cell::rule_of(cell).map_or(words.len(), |rule| merge::words_in_use(&rule, words));
     SeriesWords::from(words.get(..in_use).unwrap_or(words))

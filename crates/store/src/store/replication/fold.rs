@@ -33,27 +33,27 @@ use crate::{
         ClusterState, ban,
         cell::{
             self, CounterId, Part, Role,
-            foreign::{self, OwnedSeries, SeriesHeader},
+            remote::{self, OwnedSeries, SeriesHeader},
             total,
         },
         eviction::class::EvictionClass,
-        shard::{Shard, exclusive_slots::MemoryPressure, writer_ids::is_holder_series},
+        shard::{Shard, exclusive_slots::MemoryPressure, writer_ids::is_owner_series},
     },
 };
 
 /// The most series of a counter. A store refuses a further one if it cannot fold any.
 pub(super) const MAX_SERIES: usize = 32;
-/// A holder folds earlier, so that its replicas need not.
-pub(super) const MAX_HOLDER_SERIES: usize = 24;
+/// An owner folds earlier, so that its replicas need not.
+pub(super) const MAX_OWNER_SERIES: usize = 24;
 
-/// The time for a series to reach the holder. A fallback reports its counts within a few seconds.
+/// The time for a series to reach the owner. A fallback reports its counts within a few seconds.
 const ARRIVES_WITHIN: Nanos = Nanos::from_millis(10_000);
 /// In a settled cluster, a standby ends its idle series within seconds. One that has not after this long has crashed.
 const STANDBY_IDLE_IF_SETTLED: Nanos = Nanos::from_millis(60_000);
 const STANDBY_IDLE: Nanos = Nanos::from_millis(3_600_000);
 
 /// Folds a counter's series from the oldest up to the first that may still grow. The slot must be continuable, so that
-/// all earlier holders have stopped.
+/// all earlier owners have stopped.
 pub(in crate::store) fn fold_stopped(
     shard: &mut Shard,
     at: ClockReading,
@@ -78,7 +78,7 @@ pub(in crate::store) fn fold_stopped(
         series.span.last <= arrived
             && (series.is_own
                 || series.version == FINAL_VERSION
-                || is_holder_series(series.writer, series.version)
+                || is_owner_series(series.writer, series.version)
                 || series.updated_at.saturating_add(standby_idle) <= at.now)
     };
     let counter = Candidates::of(shard, at, id);
@@ -100,7 +100,7 @@ pub(super) fn make_room_for_series(
     writer: u64,
 ) -> bool {
     let most = match shard.slots.is_open(id.key) {
-        true => MAX_HOLDER_SERIES,
+        true => MAX_OWNER_SERIES,
         false => MAX_SERIES,
     };
     if shard.table.series_count(id) < most {
@@ -148,7 +148,7 @@ fn largest_series(shard: &Shard, at: ClockReading, id: CounterId) -> Option<u64>
 
 /// Each ban includes the earlier bans that its writer knew, so the one that decays first adds least.
 fn drop_oldest_ban(shard: &mut Shard, id: CounterId) -> bool {
-    let bans = shard.table.foreign_series(id).into_iter();
+    let bans = shard.table.remote_series(id).into_iter();
     let oldest = bans.min_by_key(|ban| ban::level_zero_at(ban.words, ban.clock_offset));
     let Some(writer) = oldest.map(|ban| ban.writer) else {
         return false;
@@ -228,7 +228,7 @@ fn add_up(
     let (updated_at, words) = merge::fold(rule, at.ahead_by(lead), &parts, &others, writers);
     OwnedSeries {
         writer,
-        // If two holders make the same sum, the one that goes on writing it wins.
+        // If two owners make the same sum, the one that goes on writing it wins.
         version: 1,
         updated_at,
         clock_offset: lead.wrapping_neg(),
@@ -261,15 +261,14 @@ impl Candidates {
             let writer = shard.writer_ids.of_cell(id.key, cell);
             match cell::role(cell) {
                 Role::Tombstone => tombstones.push(Span::of(writer)),
-                Role::Foreign if EvictionClass::is_empty(&shard.table, cell, at) => {
+                Role::Remote if EvictionClass::is_empty(&shard.table, cell, at) => {
                     expired.push(writer);
                 }
-                role @ (Role::Foreign | Role::Total) => series.push(Candidate {
+                role @ (Role::Remote | Role::Total) => series.push(Candidate {
                     writer,
                     version: cell::version(cell),
                     span: Span::of(writer),
-                    updated_at: foreign::read(cell)
-                        .map_or(at.now, |it| it.local_updated_at(at.now)),
+                    updated_at: remote::read(cell).map_or(at.now, |it| it.local_updated_at(at.now)),
                     is_own: role == Role::Total,
                 }),
             }

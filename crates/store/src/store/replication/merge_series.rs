@@ -5,7 +5,7 @@
 //!
 //! 1. The total becomes 9 - 5 + 7 = 11.
 //! 2. The copy of B's series becomes 7.
-//! 3. If this store is the key's holder, it queues the copy for its replicas.
+//! 3. If this store is the key's owner, it queues the copy for its replicas.
 //!
 //! A tombstone is merged in the same three steps, with no new counts. A sum also takes the place of the series
 //! that it [`supersedes`].
@@ -31,14 +31,13 @@ use crate::{
     store::{
         ban,
         cell::{
-            self, CounterId, Identity, Part, Role,
-            foreign::{self, OwnedSeries, SeriesHeader},
-            length,
+            self, CounterId, Identity, Part, Role, length,
+            remote::{self, OwnedSeries, SeriesHeader},
             tombstone::Tombstone,
             total,
         },
         eviction::class::EvictionClass,
-        shard::{Shard, insert, room, writer_ids::is_holder_series},
+        shard::{Shard, insert, room, writer_ids::is_owner_series},
         used_receipts,
     },
 };
@@ -98,11 +97,11 @@ pub(in crate::store) fn merge_series(
         }
         shard.slots.record_new_series(id.key);
     }
-    // Background work takes over the series of holders that have stopped. Warn it that this one may not have.
-    if incoming.is_from_holder() {
-        shard.slots.record_other_holder(now, id.key);
+    // Background work takes over the series of owners that have stopped. Warn it that this one may not have.
+    if incoming.is_from_owner() {
+        shard.slots.record_other_owner(now, id.key);
     }
-    if store(shard, at, &incoming).is_some_and(|own| is_holder_series(own, 0))
+    if store(shard, at, &incoming).is_some_and(|own| is_owner_series(own, 0))
         && !incoming.is_tombstone()
     {
         conflicts.fetch_add(1, Ordering::Relaxed);
@@ -160,7 +159,7 @@ pub(super) fn store(shard: &mut Shard, at: ClockReading, incoming: &Incoming<'_>
     }
     update_total(shard, at, incoming, old);
     if incoming.is_sum() {
-        let copies = shard.table.foreign_series(id).into_iter();
+        let copies = shard.table.remote_series(id).into_iter();
         let mut parts: SmallVec<u64, 4> = copies.map(|copy| copy.writer).collect();
         parts.retain(|part| {
             supersedes(writer, *part) && !(counts_beside_sums(*part) && Span::of(*part).is_sum())
@@ -228,21 +227,21 @@ fn store_copy(
     replaces_parts: bool,
 ) {
     let (id, header) = (incoming.id, &incoming.header);
-    let is_holder = shard.slots.is_open(id.key);
+    let is_owner = shard.slots.is_open(id.key);
     // A counter with an unsent copy is in the queue already. Test that before the new copy is marked as unsent.
     let was_queued = shard.table.has_unsent_copy(id);
 
-    let cell_len = foreign::cell_len(id, header, incoming.rule.as_ref(), words.len());
+    let cell_len = remote::cell_len(id, header, incoming.rule.as_ref(), words.len());
     if replaces_parts {
         room::reuse_removed(shard, cell_len);
     }
     insert::replace_series(shard, now, id, header.writer, cell_len, |cell| {
-        foreign::init(cell, id, header, words);
-        if is_holder {
+        remote::init(cell, id, header, words);
+        if is_owner {
             cell::mark_unsent(cell);
         }
     });
-    if is_holder && !was_queued {
+    if is_owner && !was_queued {
         shard.schedule_if_replicated(now, id, Urgency::Due);
     }
 }
@@ -321,9 +320,9 @@ impl<'a> Incoming<'a> {
         Span::of(self.header.writer).is_sum() && self.id.identity.can_combine_series()
     }
 
-    /// Whether these counts were written by a holder, and not by a standby or a fallback.
-    pub(in crate::store) const fn is_from_holder(&self) -> bool {
-        !self.is_tombstone() && is_holder_series(self.header.writer, self.header.version)
+    /// Whether these counts were written by an owner, and not by a standby or a fallback.
+    pub(in crate::store) const fn is_from_owner(&self) -> bool {
+        !self.is_tombstone() && is_owner_series(self.header.writer, self.header.version)
     }
 
     /// Whether this series replaces `stored`, the store's record of the same writer's counts or tombstone.

@@ -1,6 +1,6 @@
 //! Makes this store's series in a slot read-only, so that each series keeps a single writer.
 //!
-//! A slot's new holder continues the series of the previous one, and every store keeps only the highest version.
+//! A slot's new owner continues the series of the previous one, and every store keeps only the highest version.
 //!
 //! Say A hands off a series at version 10, and B charges it, which makes version 11. If A then charged the same series,
 //! there would be two versions 11, and one charge would be lost. So before A charges the slot again, it *retires* the
@@ -10,14 +10,14 @@
 //! retirement as *pending*. The work runs before the next write to the slot, or in the background.
 //!
 //! [Compaction](crate::store::compaction) also retires the idle series of a standby. Those are *finalized*: they get the
-//! highest version, which promises no more changes, so that the holder can add them to its own series.
+//! highest version, which promises no more changes, so that the owner can add them to its own series.
 
 use tollgate_limit::{Nanos, series::FINAL_VERSION};
 
 use super::{export, urgency::Urgency};
 use crate::store::{
-    cell::{self, CounterId, Role, foreign},
-    shard::{Shard, insert, room, writer_ids::is_holder_series},
+    cell::{self, CounterId, Role, remote},
+    shard::{Shard, insert, room, writer_ids::is_owner_series},
     slot_mask::SlotMask,
 };
 
@@ -55,10 +55,10 @@ fn retire_series(shard: &mut Shard, now: Nanos, counter: CounterId) {
     let Some(total) = shard.table.total(counter) else {
         return;
     };
-    // Finalize a series that the next holder will not go on writing, such as a standby's, so that the holder can add it
+    // Finalize a series that the next owner will not go on writing, such as a standby's, so that the owner can add it
     // to its own. Skip counters that are never added up: bans have no sum, and windows under 2 s expire too soon.
-    let next_holder_can_write = is_holder_series(series.writer, series.version);
-    let must_finalize = !next_holder_can_write && counter.identity.can_combine_series();
+    let next_owner_can_write = is_owner_series(series.writer, series.version);
+    let must_finalize = !next_owner_can_write && counter.identity.can_combine_series();
     if must_finalize {
         series.version = FINAL_VERSION;
     }
@@ -66,7 +66,7 @@ fn retire_series(shard: &mut Shard, now: Nanos, counter: CounterId) {
     let must_send = must_finalize || cell::is_unsent(total);
     let header = series.header(total);
     let rule = cell::rule_of(total);
-    let cell_len = foreign::cell_len(counter, &header, rule.as_ref(), series.words.len());
+    let cell_len = remote::cell_len(counter, &header, rule.as_ref(), series.words.len());
 
     shard.table.remove_total(counter);
     // If the key was once reset, a tombstone may remain under this writer id. The copy replaces it.
@@ -74,9 +74,9 @@ fn retire_series(shard: &mut Shard, now: Nanos, counter: CounterId) {
     // Release the removed cells' memory now if necessary, so that storing the copy need not evict a counter.
     room::reuse_removed(shard, cell_len);
     insert::cell_with(shard, now, counter.key, cell_len, |cell| {
-        foreign::init(cell, counter, &header, &series.words);
-        // Unlike other foreign series, this copy must be included when the store exports only its own counts.
-        foreign::mark_retired(cell);
+        remote::init(cell, counter, &header, &series.words);
+        // Unlike other remote series, this copy must be included when the store exports only its own counts.
+        remote::mark_retired(cell);
         if must_send {
             cell::mark_unsent(cell);
         }

@@ -1,12 +1,12 @@
 //! Builds the total of a counter that this store has only received counts for, and never charged.
 //!
-//! A replica keeps only the foreign series, say 4 units from A and 5 from B. If it must then decide a check:
+//! A replica keeps only the remote series, say 4 units from A and 5 from B. If it must then decide a check:
 //!
 //! - a read-only check sums them into a temporary total of 9 ([`with_total`]);
 //! - a charge of 1 first stores that total ([`materialize`]), then raises it to 10. From then on, a merge updates the
-//!   stored total whenever a foreign series changes.
+//!   stored total whenever a remote series changes.
 //!
-//! Invariant: a total marked `includes_foreign` contains exactly the stored foreign series, so the store can find its
+//! Invariant: a total marked `includes_remote` contains exactly the stored remote series, so the store can find its
 //! own counts by subtraction: 10 - 4 - 5 = 1.
 
 use smallvec::SmallVec;
@@ -21,9 +21,8 @@ use crate::{
     counter::{self, ClockReading, CounterMut, CounterRef, merge},
     store::{
         cell::{
-            self, ClockLead, CounterId, Part,
-            foreign::OwnedSeries,
-            length,
+            self, ClockLead, CounterId, Part, length,
+            remote::OwnedSeries,
             total::{self, NewTotal},
         },
         memory_budget::Priority,
@@ -52,8 +51,8 @@ pub(in crate::store) fn with_total<T>(
             read(total::read(total), total::clock(total, at))
         }
         Lookup::Missing => read(None, at),
-        Lookup::ForeignOnly => {
-            let sum = Sum::of(table, at, id, rule, &table.foreign_series(id));
+        Lookup::RemoteOnly => {
+            let sum = Sum::of(table, at, id, rule, &table.remote_series(id));
             read(Some(sum.as_counter()), sum.clock(at))
         }
     }
@@ -71,7 +70,7 @@ pub(in crate::store) fn local_usage(
     })
 }
 
-/// Stores a total for a counter that has only foreign series; does nothing for any other.
+/// Stores a total for a counter that has only remote series; does nothing for any other.
 ///
 /// If the writers of those series are known to have stopped, this store continues one series: it takes the series over
 /// and counts its own charges there, which saves memory. Otherwise it starts a new series.
@@ -81,7 +80,7 @@ pub(in crate::store) fn materialize(
     id: CounterId,
     rule: &Rule,
 ) {
-    if shard.table.look_up(id) != Lookup::ForeignOnly {
+    if shard.table.look_up(id) != Lookup::RemoteOnly {
         return;
     }
     if continuation::continue_if_allowed(shard, at, id, rule) {
@@ -135,7 +134,7 @@ pub(super) fn align_with_larger(
     shard.slots.moved_charges.record(at.now, id.key);
 }
 
-/// Sums a counter's foreign series, and evicts until their total fits. Returns `None` if that evicts all of them.
+/// Sums a counter's remote series, and evicts until their total fits. Returns `None` if that evicts all of them.
 fn sum_with_room(
     shard: &mut Shard,
     at: ClockReading,
@@ -143,9 +142,9 @@ fn sum_with_room(
     rule: &Rule,
     writer: Option<u64>,
 ) -> Option<Sum> {
-    // Sum again after each eviction: the total must contain exactly the stored foreign series.
+    // Sum again after each eviction: the total must contain exactly the stored remote series.
     loop {
-        let sum = Sum::of(&shard.table, at, id, rule, &shard.table.foreign_series(id));
+        let sum = Sum::of(&shard.table, at, id, rule, &shard.table.remote_series(id));
         let cell_len = sum.new_total(id, writer).cell_len();
         if room::fits(shard, cell_len, Priority::Required) {
             return Some(sum);
@@ -155,7 +154,7 @@ fn sum_with_room(
         if shard.table.len() == cells_before {
             return Some(sum);
         }
-        if shard.table.look_up(id) != Lookup::ForeignOnly {
+        if shard.table.look_up(id) != Lookup::RemoteOnly {
             return None;
         }
     }
@@ -273,7 +272,7 @@ impl Sum {
         } else if let Some(words) = allocated.get_mut(..self.words.len()) {
             words.copy_from_slice(&self.words);
         }
-        total::set_includes_foreign(total);
+        total::set_includes_remote(total);
         total::set_clock_lead(total, self.clock_lead);
         total
     }

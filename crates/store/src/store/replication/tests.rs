@@ -41,7 +41,7 @@ fn a_replica_reports_the_counts_of_the_writer() {
         assert_eq!(used(&standby, &request), 7, "{algorithm:?}");
         let stats = standby.stats();
         assert_eq!(
-            (stats.keys, stats.foreign),
+            (stats.keys, stats.remote),
             (0, 1),
             "a read creates no total"
         );
@@ -74,7 +74,7 @@ fn a_newer_series_replaces_the_older_one() {
         assert_ne!(own[0].writer, exported(&owner, NOW, &slots)[0].writer);
         merge_all(&owner, NOW, &own);
         assert_eq!(used(&owner, &request), 8, "{algorithm:?}");
-        // An export includes the foreign series.
+        // An export includes the remote series.
         let third = store_of(3);
         merge_all(&third, NOW, &exported(&owner, NOW, &slots));
         assert_eq!(used(&third, &request), 8, "{algorithm:?}");
@@ -217,7 +217,7 @@ fn a_forgotten_slot_gets_a_new_writer() {
     assert_ne!(first[0].writer, second[0].writer);
     merge_all(&replica, NOW, &second);
     assert_eq!(used(&replica, &one), 3);
-    // The forgotten counts return as a foreign series and count once.
+    // The forgotten counts return as a remote series and count once.
     let all = exported(&replica, NOW, &slots);
     for _ in 0..2 {
         merge_all(&store, NOW, &all);

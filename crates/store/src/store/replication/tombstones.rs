@@ -20,13 +20,13 @@ use crate::{
     store::{
         ban,
         cell::{
-            self, CounterId, Role, foreign,
+            self, CounterId, Role, remote,
             tombstone::Tombstone,
             total::{self, NewTotal},
         },
         shard::{
             Shard, insert, room,
-            writer_ids::{VERSION_STEP, is_holder_series},
+            writer_ids::{VERSION_STEP, is_owner_series},
         },
     },
 };
@@ -47,7 +47,7 @@ pub(in crate::store) fn delete_counter(shard: &mut Shard, at: ClockReading, id: 
         if Some(tombstone.writer) == local_writer {
             shard.table.remove_total(id);
             // The next total must start at a higher version, or the tombstone would delete it too.
-            shard.table.raise_version_floor(tombstone.version);
+            shard.table.raise_highest_removed_version(tombstone.version);
         } else {
             shard.table.remove_writer(id, tombstone.writer);
         }
@@ -77,9 +77,9 @@ fn tombstone_for(shard: &Shard, at: ClockReading, key: KeyHash, cell: &[u64]) ->
             let version = cell::version(cell).saturating_add(1);
             Some(lasting(writer, version, counts))
         }
-        Role::Foreign => {
+        Role::Remote => {
             let (writer, version) = (cell::writer(cell), cell::version(cell));
-            Some(lasting(writer, version, foreign::read(cell)))
+            Some(lasting(writer, version, remote::read(cell)))
         }
         Role::Tombstone => None,
     }
@@ -146,7 +146,7 @@ pub(in crate::store) fn find_replaceable(shard: &Shard, id: CounterId) -> Option
     shard.table.visit_counter(id, |_, cell| {
         // If there are several, taking the highest id makes the choice independent of the table's order.
         if let Some(tombstone) = Tombstone::read(cell)
-            && is_holder_series(tombstone.writer, tombstone.version)
+            && is_owner_series(tombstone.writer, tombstone.version)
             && has_no_other_writer(tombstone.writer)
             && chosen.is_none_or(|chosen| tombstone.writer > chosen.writer)
             && shard.table.superseding(id, tombstone.writer).is_none()
@@ -172,7 +172,7 @@ pub(in crate::store) fn replace_with_total<'a>(
     // writes than a store makes between two updates of its replicas.
     let above_all_sent = tombstone.version.saturating_add(VERSION_STEP);
     // All new totals of the shard then start above that version, which does the other counters no harm.
-    shard.table.raise_version_floor(above_all_sent);
+    shard.table.raise_highest_removed_version(above_all_sent);
     let cell = insert::empty_total(shard, now, new);
     // Only this total now rejects the late copies, so it must stay even if it is refunded to zero.
     total::keep_at_zero(cell);

@@ -155,18 +155,18 @@ mod tests {
     #[test]
     fn a_node_without_followers_queues_only_closed_slots() {
         let store = store_of(1);
-        let [own, foreign] = [1, 2].map(|shard| request(key_in_shard(shard, 1), per_minute(10), 1));
-        store.close(&slot_of(&foreign));
+        let [own, remote] = [1, 2].map(|shard| request(key_in_shard(shard, 1), per_minute(10), 1));
+        store.close(&slot_of(&remote));
         store.set_replicated(false);
         for _ in 0..2 {
             store.decide(NOW, &own, Mode::Consume);
             assert_eq!((store.next_due(), store.has_urgent()), (None, false));
         }
-        store.decide(NOW, &foreign, Mode::Consume);
+        store.decide(NOW, &remote, Mode::Consume);
         let out = due(&store, NOW);
         assert_eq!(
             Vec::from_iter(out.iter().map(|series| series.key)),
-            [foreign.key]
+            [remote.key]
         );
         assert!(due(&store, later(1)).is_empty());
         store.set_replicated(true);

@@ -1,6 +1,6 @@
 //! Tracks, for each of a shard's 64 slots, whether this store may write another store's counts.
 //!
-//! A slot is *open* in its holder, and *closed* in all other stores.
+//! A slot is *open* in its owner, and *closed* in all other stores.
 //!
 //! Each series costs memory. So when a slot moves from A to B, B continues A's series: it writes the next versions
 //! under the same id. If A were still writing too, the charges of A or of B would be lost. B must therefore know that
@@ -13,7 +13,7 @@
 //! 2. B calls `accept_exclusive`, and then `open`.
 //!
 //! If B takes over because A is unreachable, it gets no token. The slot becomes exclusive only once the cluster has
-//! settled, as the `compaction` module decides. It stops being exclusive whenever another holder's counts arrive.
+//! settled, as the `compaction` module decides. It stops being exclusive whenever another owner's counts arrive.
 //!
 //! [`Slots::continuable`] draws the conclusion. The slots also carry a note for refunds; see [`MovedCharges`].
 
@@ -21,7 +21,7 @@ use tollgate_limit::{KeyHash, Nanos};
 
 use crate::store::slot_mask::SlotMask;
 
-/// How long a shard must receive no counts from another holder before its slots become exclusive again.
+/// How long a shard must receive no counts from another owner before its slots become exclusive again.
 const QUIET_PERIOD: Nanos = Nanos::from_millis(3_000);
 
 /// Whether the store will soon have to evict counters.
@@ -39,10 +39,10 @@ pub(in crate::store) struct Slots {
     /// The slots whose series this store must retire before its next write there, because another store may now
     /// continue them. The shard and the replication code add slots, and `retirement::run_pending` removes them.
     pub(in crate::store) pending_retirement: SlotMask,
-    /// The slots in which all earlier holders have stopped. A closed slot is in here only during a handoff.
+    /// The slots in which all earlier owners have stopped. A closed slot is in here only during a handoff.
     exclusive: SlotMask,
     pub(in crate::store) moved_charges: MovedCharges,
-    /// The end of the [`QUIET_PERIOD`] after another holder's counts last arrived for an open slot.
+    /// The end of the [`QUIET_PERIOD`] after another owner's counts last arrived for an open slot.
     quiet_period_end: Nanos,
     /// Whether a continuation was forced since [`Self::take_forced_continuation`] was last called.
     has_forced_continuation: bool,
@@ -95,7 +95,7 @@ impl Slots {
         released
     }
 
-    /// Step 2: makes each closed slot among `slots` exclusive if its previous holder has `released` it, and else not.
+    /// Step 2: makes each closed slot among `slots` exclusive if its previous owner has `released` it, and else not.
     pub(in crate::store) const fn accept_exclusive(&mut self, slots: SlotMask, released: SlotMask) {
         let closed = slots.without(self.open);
         self.exclusive.remove(closed);
@@ -108,16 +108,16 @@ impl Slots {
         self.exclusive.remove(slots);
     }
 
-    /// Records that another holder has changed its series of a key.
-    pub(in crate::store) fn record_other_holder(&mut self, now: Nanos, key: KeyHash) {
+    /// Records that another owner has changed its series of a key.
+    pub(in crate::store) fn record_other_owner(&mut self, now: Nanos, key: KeyHash) {
         self.exclusive.remove(SlotMask::of(key));
         if self.is_open(key) {
             self.quiet_period_end = now.saturating_add(QUIET_PERIOD);
         }
     }
 
-    /// Whether another holder's counts have arrived within the last [`QUIET_PERIOD`].
-    pub(in crate::store) fn hears_other_holder(&self, now: Nanos) -> bool {
+    /// Whether another owner's counts have arrived within the last [`QUIET_PERIOD`].
+    pub(in crate::store) fn hears_other_owner(&self, now: Nanos) -> bool {
         now < self.quiet_period_end
     }
 
@@ -148,7 +148,7 @@ impl Slots {
     /// pending.
     ///
     /// A nearly full store does not require exclusivity, unless the cluster's state forbids all continuation. Such
-    /// a *forced* continuation loses at most the last charges of an unreachable holder. The alternative is to evict a
+    /// a *forced* continuation loses at most the last charges of an unreachable owner. The alternative is to evict a
     /// counter, which loses the whole count.
     pub(in crate::store) const fn continuable(&self, pressure: MemoryPressure) -> SlotMask {
         let permitted = match pressure {

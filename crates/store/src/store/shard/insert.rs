@@ -3,7 +3,7 @@
 //! This store sends the counts of a total to its replicas under a writer id and a version. For each id, a replica keeps
 //! only the highest version that it has seen. Say a total is evicted at version 50, and its key is charged again. If
 //! the new total started at version 1, the replicas would ignore it. So the table remembers the highest version of any
-//! removed total, its *version floor*, and a new total starts above that floor.
+//! removed total, and a new total starts above it.
 
 use smallvec::SmallVec;
 use tollgate_limit::{
@@ -18,9 +18,8 @@ use crate::{
     store::{
         arena::Handle,
         cell::{
-            self, CounterId, Role,
-            foreign::{self, SeriesHeader},
-            length,
+            self, CounterId, Role, length,
+            remote::{self, SeriesHeader},
             total::{self, NewTotal, ReplicationState},
         },
         memory_budget::Priority,
@@ -41,7 +40,7 @@ pub(in crate::store) fn empty_total(
     new.explicit_writer
         .take_if(|writer| *writer == usual_writer());
     let cell_len = new.cell_len();
-    // Evicting a total may raise the version floor, so eviction comes before the version is chosen.
+    // Evicting a total may raise `highest_removed_version`, so eviction comes before the version is chosen.
     room::make(shard, now, cell_len);
     let started_at = *shard.first_counted_at.get_or_insert(now);
     let version = first_version(shard, now.saturating_sub(started_at));
@@ -49,12 +48,12 @@ pub(in crate::store) fn empty_total(
     shard.table.cell_mut(handle).unwrap_or_default()
 }
 
-/// The version at which a new total starts. It is always above the version floor, which is what replicas rely on.
+/// The version at which a new total starts. It is always above that of any removed total, as replicas require.
 ///
 /// It is also at least the number of microseconds for which the shard has been counting, so first versions follow the
 /// time of creation. The monotonic clock itself is not used, because a distant origin could exceed a version's 48 bits.
 fn first_version(shard: &Shard, counting_for: Nanos) -> u64 {
-    let lowest_unused = shard.table.version_floor().saturating_add(1);
+    let lowest_unused = shard.table.highest_removed_version().saturating_add(1);
     lowest_unused.max(counting_for.as_nanos() / NANOS_PER_MICROSECOND)
 }
 
@@ -81,7 +80,7 @@ pub(in crate::store) fn replace_series(
 ) {
     let previous = shard.table.writer_handle(id, writer);
     match previous.and_then(|handle| shard.table.cell_mut(handle)) {
-        Some(cell) if cell::role(cell) == Role::Foreign && cell.len() == cell_len => init(cell),
+        Some(cell) if cell::role(cell) == Role::Remote && cell.len() == cell_len => init(cell),
         _ => {
             shard.table.remove_writer(id, writer);
             cell_with(shard, now, id.key, cell_len, init);
@@ -100,7 +99,7 @@ pub(in crate::store) fn immutable_series(
     // Every series has one extra field, for the offset between its writer's clock and the local clock.
     let cell_len = length::with_extra_field(id, header.recorded_capacity, words.len());
     cell_with(shard, now, id.key, cell_len, |cell| {
-        foreign::init(cell, id, header, words);
+        remote::init(cell, id, header, words);
     });
 }
 

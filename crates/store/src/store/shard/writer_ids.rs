@@ -22,14 +22,14 @@ use tollgate_limit::{
 
 use crate::store::{
     SLOTS_PER_SHARD,
-    cell::{self, Role, foreign::OwnedSeries, total},
+    cell::{self, Role, remote::OwnedSeries, total},
     slot_mask::{SlotMask, position_in_shard},
 };
 
 /// The highest version at which another store may go on writing a series. The margin leaves that store 2^40 versions
 /// for its writes. It also excludes a series at [`FINAL_VERSION`], which has been ended for good.
 const MAX_CONTINUED_VERSION: u64 = FINAL_VERSION - (1 << 40);
-/// Raising a version by this much overtakes every copy of a series, even one that this store has not received. A holder
+/// Raising a version by this much overtakes every copy of a series, even one that this store has not received. An owner
 /// makes far fewer writes between two updates of its replicas.
 pub(in crate::store) const VERSION_STEP: u64 = 1 << 20;
 
@@ -78,7 +78,7 @@ impl WriterIds {
     pub(in crate::store) fn of_cell(&self, key: KeyHash, cell: &[u64]) -> u64 {
         match cell::role(cell) {
             Role::Total => self.of_total(key, cell),
-            Role::Foreign | Role::Tombstone => cell::writer(cell),
+            Role::Remote | Role::Tombstone => cell::writer(cell),
         }
     }
 
@@ -110,8 +110,8 @@ impl WriterIds {
     }
 }
 
-/// Whether the next holder can go on writing a series: a holder wrote it, and it has enough versions left.
-pub(in crate::store) const fn is_holder_series(writer: u64, version: u64) -> bool {
+/// Whether the next owner can go on writing a series: an owner wrote it, and it has enough versions left.
+pub(in crate::store) const fn is_owner_series(writer: u64, version: u64) -> bool {
     !Author::Standby.has_begun(writer) && version <= MAX_CONTINUED_VERSION
 }
 

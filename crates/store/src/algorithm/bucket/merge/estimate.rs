@@ -109,7 +109,7 @@ fn restate_all(estimates: &mut [Estimate], local: Option<WriterProgress>) -> Dis
 
 /// The newest progress of each writer other than `local`, whose own estimate must not be among the `estimates`. A
 /// writer's progress may come from its own estimate (first-hand), or from another writer's (second-hand).
-pub(super) fn foreign_progress(
+pub(super) fn remote_progress(
     estimates: &[Estimate],
     local: u64,
     deleted: &[u64],

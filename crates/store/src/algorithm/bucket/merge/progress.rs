@@ -194,7 +194,7 @@ mod tests {
         let [first, last] = [first, last].map(|seconds| {
             let tick = Tick::at(Nanos::from_millis((1_800_000_000 + seconds) * 1_000));
             let id = PlainId {
-                author: Author::Holder,
+                author: Author::Owner,
                 tick,
                 is_of_minority: false,
                 salt: 0,

@@ -156,22 +156,22 @@ impl Entries {
         let mut moved: SmallVec<MergeEntry, 4> = SmallVec::new();
         for old_charge in Ring::new(old.words).entries() {
             // On the clock of the node that made it, the charge has the same instant in both versions.
-            let foreign_instant = old_charge.instant;
-            let Some(new_charge) = find_charge(&new_charges, foreign_instant) else {
+            let remote_instant = old_charge.instant;
+            let Some(new_charge) = find_charge(&new_charges, remote_instant) else {
                 continue;
             };
-            let Some(refund) = self.entry_at(old.local_time(foreign_instant, now)) else {
+            let Some(refund) = self.entry_at(old.local_time(remote_instant, now)) else {
                 continue;
             };
             // Move no more than the charge has in both versions, and no more than was refunded. Nothing moves if the
-            // foreign entry is itself a refund, or if the local entry is a charge.
+            // remote entry is itself a refund, or if the local entry is a charge.
             let charged_in_both = old_charge.cost.min(new_charge.cost);
             let refunded = refund.cost.saturating_neg();
             let units = charged_in_both.min(refunded).max(0);
             refund.cost = refund.cost.saturating_add(units);
             // The moved refund has exactly the instant of its charge in `new`.
             moved.push(MergeEntry {
-                instant: new.local_time(foreign_instant, now),
+                instant: new.local_time(remote_instant, now),
                 permit_id: None,
                 cost: units.saturating_neg(),
                 is_approximate: false,

@@ -3,7 +3,7 @@
 use tollgate_limit::{Algorithm, MAX_LOG_LIMIT, Mode, Nanos, Rule, series::clock_offset};
 
 use super::{
-    Foreign, Node, SLICE, START, SeriesRef, UNIT, UNIX_ORIGIN, WINDOW, cost, fixed, leaky_bucket,
+    Node, Remote, SLICE, START, SeriesRef, UNIT, UNIX_ORIGIN, WINDOW, cost, fixed, leaky_bucket,
     length, log, merge_all, permits, sliding, summed, token_bucket, window,
 };
 use crate::{
@@ -153,7 +153,7 @@ fn nothing_counts_after_the_reported_expiry() {
             let mut other = Node::new(rule, 1, 0);
             merge_all(&mut other, START + SLICE, &writer);
             let at = other.at(START + SLICE);
-            let end = merge::expires_at(&rule, at, other.foreign[&0].as_series()).as_nanos();
+            let end = merge::expires_at(&rule, at, other.remote[&0].as_series()).as_nanos();
             assert!(end > START + SLICE && end <= START + 3 * WINDOW, "{rule:?}");
             assert_eq!(other.used(end), 0, "{rule:?}");
         }
@@ -246,7 +246,7 @@ fn a_charge_dated_in_the_future_is_dated_now() {
     };
     assert_eq!(source.local_updated_at(Nanos::MAX), now);
     // The writer has run for longer than this store.
-    let source = Foreign {
+    let source = Remote {
         writer: 1,
         version: 0,
         updated_at: Nanos::new(START),

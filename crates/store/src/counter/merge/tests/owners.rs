@@ -233,7 +233,7 @@ struct Charged {
 
 impl Charged {
     fn is_known_to(&self, node: &Node) -> bool {
-        let known = node.foreign.get(&self.writer).map(|series| series.version);
+        let known = node.remote.get(&self.writer).map(|series| series.version);
         node.number == self.writer || known >= Some(self.version)
     }
 

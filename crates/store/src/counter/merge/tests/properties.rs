@@ -7,7 +7,7 @@ use tollgate_limit::{
 };
 
 use super::{
-    Foreign, Node, SLICE, START, Sent, SeriesRef, UNIX_ORIGIN, WINDOW, empty_total, leaky_bucket,
+    Node, Remote, SLICE, START, Sent, SeriesRef, UNIX_ORIGIN, WINDOW, empty_total, leaky_bucket,
     log, sliding, summed, token_bucket,
 };
 use crate::{
@@ -87,7 +87,7 @@ proptest! {
                         let charge = charge.index(issued.len());
                         let charge = &mut issued[charge];
                         let node = &mut nodes[*node];
-                        let known = node.foreign.get(&charge.writer).map(|series| series.version);
+                        let known = node.remote.get(&charge.writer).map(|series| series.version);
                         let known = node.number == charge.writer || known >= Some(charge.version);
                         if known && !charge.refunded {
                             charge.refunded = true;
@@ -256,7 +256,7 @@ proptest! {
         let rules: Vec<Rule> = summed().into_iter().chain([token_bucket(), leaky_bucket()]).collect();
         for rule in rules {
             let at = ClockReading { now: Nanos::new(now), unix_origin: UNIX_ORIGIN };
-            let foreign: Vec<_> = forged
+            let remote: Vec<_> = forged
                 .iter()
                 .enumerate()
                 .map(|(index, (words, updated_at, offset))| {
@@ -271,10 +271,10 @@ proptest! {
                         // Add totals of other writers, some of which have a series here.
                         words.extend([index as u64 + 1, *updated_at, *offset, now, 1, now, *offset, *updated_at]);
                     }
-                    Foreign { writer: index, version: 0, updated_at: Nanos::new(*updated_at), offset: *offset, words }
+                    Remote { writer: index, version: 0, updated_at: Nanos::new(*updated_at), offset: *offset, words }
                 })
                 .collect();
-            let series: Vec<SeriesRef<'_>> = foreign.iter().map(Foreign::as_series).collect();
+            let series: Vec<SeriesRef<'_>> = remote.iter().map(Remote::as_series).collect();
             let mut total = empty_total(&rule, at, &series);
             let writers = merge::BucketWriters::new(1, &[2]);
             merge::build_total(&rule, total.edit(), at, &series, writers.deleted);

@@ -3,7 +3,7 @@
 use super::*;
 use crate::store::{
     ClusterState,
-    replication::fold::{MAX_HOLDER_SERIES, MAX_SERIES},
+    replication::fold::{MAX_OWNER_SERIES, MAX_SERIES},
 };
 
 /// A tick of writer ids.
@@ -28,11 +28,11 @@ fn quotas() -> impl Iterator<Item = CounterRequest> {
     algorithms.map(|algorithm| request(key(1), algorithm.into(), 1))
 }
 
-/// The series of a holder that has admitted 6,000 units.
+/// The series of an owner that has admitted 6,000 units.
 fn opening_usage(one: &CounterRequest) -> Vec<Series> {
-    let holder = store_of(100);
-    holder.decide(NOW, &request(one.key, one.rule, 6_000), Mode::Consume);
-    exported(&holder, NOW, &slot_of(one))
+    let owner = store_of(100);
+    owner.decide(NOW, &request(one.key, one.rule, 6_000), Mode::Consume);
+    exported(&owner, NOW, &slot_of(one))
 }
 
 /// The longer sum wins, and the units that only the other has are lost.
@@ -172,7 +172,7 @@ fn small_store(writer: u64) -> Store {
 }
 
 #[test]
-fn a_holder_and_a_replica_bound_the_series_of_a_counter_and_agree_on_its_count() {
+fn an_owner_and_a_replica_bound_the_series_of_a_counter_and_agree_on_its_count() {
     for request in quotas() {
         let (slots, owner, replica) = (slot_of(&request), store_of(1), store_of(2));
         replica.close(&slots);
@@ -185,8 +185,8 @@ fn a_holder_and_a_replica_bound_the_series_of_a_counter_and_agree_on_its_count()
             );
         }
         let (both, now) = ([&owner, &replica], later(100));
-        let series = both.map(|it| it.stats().foreign as usize);
-        assert_eq!(series, [MAX_HOLDER_SERIES, MAX_SERIES]);
+        let series = both.map(|it| it.stats().remote as usize);
+        assert_eq!(series, [MAX_OWNER_SERIES, MAX_SERIES]);
         let sent = both.map(|it| exported(it, now, &slots));
         for store in both {
             merge_all(store, now, &sent.concat());
@@ -219,13 +219,13 @@ fn nothing_is_folded_until_that_is_allowed() {
         assert_eq!(owner.stats().compactions, 0);
         owner.allow_folds(true);
         owner.compact(later(600), SHARD_COUNT, ClusterState::Settled);
-        assert_eq!((owner.stats().keys, owner.stats().foreign), (1, 0));
+        assert_eq!((owner.stats().keys, owner.stats().remote), (1, 0));
         assert_eq!(used_at(&owner, later(600), &request), 30, "{request:?}");
     }
 }
 
 #[test]
-fn expired_foreign_series_make_room() {
+fn expired_remote_series_make_room() {
     let replica = store_of(2);
     let request = request(key(1), per_minute(100), 1);
     for writer in 10..30 {
@@ -235,13 +235,13 @@ fn expired_foreign_series_make_room() {
         let series = exported(&other, now, &slot_of(&request));
         assert_eq!(merge_all(&replica, now, &series), [MergeOutcome::Taken]);
     }
-    assert!(replica.stats().foreign <= MAX_HOLDER_SERIES as u64);
+    assert!(replica.stats().remote <= MAX_OWNER_SERIES as u64);
     let swept = replica.sweep(later(20 * 100), SHARD_COUNT);
     assert!(swept > 0);
-    assert_eq!(replica.stats().foreign, 0);
+    assert_eq!(replica.stats().remote, 0);
 }
 
-/// Foreign series, totals, tombstones and queues together stay within the budget.
+/// Remote series, totals, tombstones and queues together stay within the budget.
 #[test]
 fn the_budget_holds_under_a_replicated_flood() {
     let (store, source) = (small_store(1), store_of(2));
@@ -272,20 +272,20 @@ fn the_budget_holds_under_a_replicated_flood() {
         }
     }
     let stats = store.stats();
-    assert!(stats.evicted > 1000 && stats.foreign > 0, "{stats:?}");
+    assert!(stats.evicted > 1000 && stats.remote > 0, "{stats:?}");
 }
 
-/// An evicted total takes its foreign series along. Any that remained would count again when they
+/// An evicted total takes its remote series along. Any that remained would count again when they
 /// are resent.
 #[test]
-fn a_total_is_evicted_with_its_foreign_series() {
+fn a_total_is_evicted_with_its_remote_series() {
     let (store, source) = (small_store(1), store_of(2));
     let shared = request(key_in_shard(0, 0), per_minute(20), 1);
     source.decide(NOW, &shared, Mode::Consume);
     let copied = exported(&source, NOW, &slot_of(&shared));
     merge_all(&store, NOW, &copied);
     store.decide(NOW, &shared, Mode::Consume);
-    assert_eq!((used(&store, &shared), store.stats().foreign), (2, 1));
+    assert_eq!((used(&store, &shared), store.stats().remote), (2, 1));
     let mut number = 1;
     while store.stats().evicted == 0 {
         for number in number..number + 1000 {
@@ -294,7 +294,7 @@ fn a_total_is_evicted_with_its_foreign_series() {
         }
         number += 1000;
     }
-    assert_eq!((used(&store, &shared), store.stats().foreign), (0, 0));
+    assert_eq!((used(&store, &shared), store.stats().remote), (0, 0));
     merge_all(&store, NOW, &copied);
     assert_eq!(used(&store, &shared), 1);
 }

@@ -22,7 +22,7 @@ pub(super) fn member(writer: u64) -> Store {
     store
 }
 
-pub(super) fn first_holder() -> Store {
+pub(super) fn first_owner() -> Store {
     let store = store_of(1);
     store.set_cluster_state(NOW, ClusterState::Alone);
     store
@@ -36,7 +36,7 @@ pub(super) fn hand_off(from: (&Store, Nanos), to: (&Store, Nanos), slots: &SlotS
     to.0.open(slots);
 }
 
-/// A new holder that has a replica of `from`, which did not hand off.
+/// A new owner that has a replica of `from`, which did not hand off.
 pub(super) fn fail_over(from: &Store, writer: u64, now: Nanos, slots: &SlotSet) -> Store {
     let next = member(writer);
     merge_all(&next, now, &exported(from, now, slots));
@@ -46,7 +46,7 @@ pub(super) fn fail_over(from: &Store, writer: u64, now: Nanos, slots: &SlotSet) 
 
 fn cells(store: &Store) -> (u64, u64, u64) {
     let stats = store.stats();
-    (stats.keys, stats.foreign, stats.tombstones)
+    (stats.keys, stats.remote, stats.tombstones)
 }
 
 pub(super) fn settle(store: &Store, now: Nanos) {
@@ -67,35 +67,31 @@ fn yearly_requests() -> impl Iterator<Item = CounterRequest> {
 #[test]
 fn handoffs_leave_one_series_that_replaces_every_old_copy() {
     for request in yearly_requests() {
-        let (slots, mut holder, mut copies) = (slot_of(&request), first_holder(), Vec::new());
+        let (slots, mut owner, mut copies) = (slot_of(&request), first_owner(), Vec::new());
         for round in 1..=30 {
-            assert_eq!(
-                charge(&holder, later(round), &request),
-                round,
-                "{request:?}"
-            );
-            assert_eq!(cells(&holder), (1, 0, 0), "{request:?}");
-            copies.extend(exported(&holder, later(round), &slots));
+            assert_eq!(charge(&owner, later(round), &request), round, "{request:?}");
+            assert_eq!(cells(&owner), (1, 0, 0), "{request:?}");
+            copies.extend(exported(&owner, later(round), &slots));
             let next = member(round + 1);
-            hand_off((&holder, later(round)), (&next, later(round)), &slots);
-            holder = next;
+            hand_off((&owner, later(round)), (&next, later(round)), &slots);
+            owner = next;
         }
         assert_eq!(copies.len(), 30);
-        merge_all(&holder, later(31), &copies);
-        assert_eq!(cells(&holder), (0, 1, 0), "{request:?}");
-        assert_eq!(used_at(&holder, later(31), &request), 30, "{request:?}");
+        merge_all(&owner, later(31), &copies);
+        assert_eq!(cells(&owner), (0, 1, 0), "{request:?}");
+        assert_eq!(used_at(&owner, later(31), &request), 30, "{request:?}");
     }
 }
 
 #[test]
-fn the_old_holder_follows_the_continued_series_and_counts_apart_during_failover() {
+fn the_old_owner_follows_the_continued_series_and_counts_apart_during_failover() {
     for (request, is_running) in
         yearly_requests().flat_map(|request| [(request, true), (request, false)])
     {
-        let (slots, old, new) = (slot_of(&request), first_holder(), member(2));
+        let (slots, old, new) = (slot_of(&request), first_owner(), member(2));
         charge(&old, NOW, &request);
         hand_off((&old, NOW), (&new, NOW), &slots);
-        // Both charge at once. Had the old holder kept its series, the two versions would collide.
+        // Both charge at once. Had the old owner kept its series, the two versions would collide.
         assert_eq!([&old, &new].map(|it| charge(it, NOW, &request)), [2, 2]);
         let mut report = Vec::new();
         old.export_local(NOW, &slots, &mut report);
@@ -131,7 +127,7 @@ fn the_old_holder_follows_the_continued_series_and_counts_apart_during_failover(
 #[test]
 fn both_sides_of_a_partition_count_and_are_compacted_after_it() {
     for request in yearly_requests() {
-        let (slots, cut_off) = (slot_of(&request), first_holder());
+        let (slots, cut_off) = (slot_of(&request), first_owner());
         charge(&cut_off, NOW, &request);
         let taker = fail_over(&cut_off, 2, NOW, &slots);
         let next = member(3);
@@ -166,7 +162,7 @@ fn a_long_partition_keeps_the_counts_of_both_sides() {
     for (request, majority_charges) in
         yearly_requests().flat_map(|request| [(request, 1), (request, 9)])
     {
-        let (slots, minority) = (slot_of(&request), first_holder());
+        let (slots, minority) = (slot_of(&request), first_owner());
         (0..2).for_each(|_| _ = charge(&minority, NOW, &request));
         let majority = fail_over(&minority, 1 << 32, NOW, &slots);
         minority.set_cluster_state(later(1), ClusterState::CutOff);
@@ -194,7 +190,7 @@ fn a_long_partition_keeps_the_counts_of_both_sides() {
 #[test]
 fn the_compaction_of_a_series_that_is_being_written_is_reported() {
     let request = yearly_requests().next().unwrap();
-    let (slots, first) = (slot_of(&request), first_holder());
+    let (slots, first) = (slot_of(&request), first_owner());
     charge(&first, NOW, &request);
     let second = fail_over(&first, 2, NOW, &slots);
     charge(&second, later(1), &request);
@@ -208,20 +204,20 @@ fn the_compaction_of_a_series_that_is_being_written_is_reported() {
 #[test]
 fn handoffs_add_no_series_beside_that_of_a_lost_standby() {
     for request in yearly_requests() {
-        let (slots, first, standby) = (slot_of(&request), first_holder(), member(100));
+        let (slots, first, standby) = (slot_of(&request), first_owner(), member(100));
         charge(&first, NOW, &request);
-        let mut holder = fail_over(&first, 2, NOW, &slots);
-        charge(&holder, NOW, &request);
-        merge_all(&standby, NOW, &exported(&holder, NOW, &slots));
+        let mut owner = fail_over(&first, 2, NOW, &slots);
+        charge(&owner, NOW, &request);
+        merge_all(&standby, NOW, &exported(&owner, NOW, &slots));
         charge(&standby, NOW, &request);
-        merge_all(&holder, NOW, &exported(&standby, NOW, &slots));
+        merge_all(&owner, NOW, &exported(&standby, NOW, &slots));
         for round in 4..20 {
             let (next, now) = (member(round), later(round * 60));
-            settle(&holder, now);
-            hand_off((&holder, now), (&next, now), &slots);
-            holder = next;
-            assert_eq!(charge(&holder, now, &request), round, "{request:?}");
-            assert!(cells(&holder).1 <= 2, "{request:?}");
+            settle(&owner, now);
+            hand_off((&owner, now), (&next, now), &slots);
+            owner = next;
+            assert_eq!(charge(&owner, now, &request), round, "{request:?}");
+            assert!(cells(&owner).1 <= 2, "{request:?}");
         }
     }
 }
@@ -229,7 +225,7 @@ fn handoffs_add_no_series_beside_that_of_a_lost_standby() {
 #[test]
 fn a_store_continues_nothing_in_an_unknown_cluster() {
     let request = yearly_requests().next().unwrap();
-    let (old, new) = (first_holder(), member(2));
+    let (old, new) = (first_owner(), member(2));
     new.set_cluster_state(NOW, ClusterState::Unknown);
     charge(&old, NOW, &request);
     hand_off((&old, NOW), (&new, NOW), &slot_of(&request));
@@ -244,19 +240,19 @@ fn daily_handoffs_do_not_delay_the_expiry_of_a_sliding_window() {
     for slices in [1, 5] {
         let request = request(key(1), rule(1_000, 10 * DAY, slices), 7);
         let (slots, undisturbed) = (slot_of(&request), store_of(1_000));
-        let (mut holder, mut ahead) = (first_holder(), 0);
+        let (mut owner, mut ahead) = (first_owner(), 0);
         for day in 1..=30 {
             let (now, next_ahead) = (day * DAY, day * 1_234_567 % (9 * DAY));
             let expected = undisturbed.decide(later(now), &request, Mode::Consume);
-            let verdict = holder.decide(later(now + ahead), &request, Mode::Consume);
+            let verdict = owner.decide(later(now + ahead), &request, Mode::Consume);
             assert_eq!(
                 (verdict.used, verdict.reset_after),
                 (expected.used, expected.reset_after)
             );
             let next = member(day + 1);
             let clocks = [ahead, next_ahead].map(|ahead| later(now + ahead));
-            hand_off((&holder, clocks[0]), (&next, clocks[1]), &slots);
-            (holder, ahead) = (next, next_ahead);
+            hand_off((&owner, clocks[0]), (&next, clocks[1]), &slots);
+            (owner, ahead) = (next, next_ahead);
         }
     }
 }
@@ -264,7 +260,7 @@ fn daily_handoffs_do_not_delay_the_expiry_of_a_sliding_window() {
 #[test]
 fn a_receipt_is_refunded_after_its_slot_has_left_and_returned() {
     for request in yearly_requests() {
-        let (slots, first, second) = (slot_of(&request), first_holder(), member(2));
+        let (slots, first, second) = (slot_of(&request), first_owner(), member(2));
         let slice = first.decide(NOW, &request, Mode::Consume).charged_slice;
         hand_off((&first, later(1)), (&second, later(DAY)), &slots);
         charge(&second, later(DAY), &request);
@@ -288,18 +284,18 @@ fn a_receipt_is_refunded_after_its_slot_has_left_and_returned() {
 #[test]
 fn resets_between_handoffs_leave_one_cell_and_stay_in_force() {
     for request in yearly_requests() {
-        let (slots, mut holder, mut copies) = (slot_of(&request), first_holder(), Vec::new());
+        let (slots, mut owner, mut copies) = (slot_of(&request), first_owner(), Vec::new());
         for round in 1..=5 {
-            assert_eq!(charge(&holder, NOW, &request), 1, "{request:?}");
-            copies.extend(exported(&holder, NOW, &slots));
-            merge_all(&holder, NOW, &copies);
-            assert_eq!(charge(&holder, NOW, &request), 2, "{request:?}");
-            holder.adjust(NOW, &request, Change::Reset);
+            assert_eq!(charge(&owner, NOW, &request), 1, "{request:?}");
+            copies.extend(exported(&owner, NOW, &slots));
+            merge_all(&owner, NOW, &copies);
+            assert_eq!(charge(&owner, NOW, &request), 2, "{request:?}");
+            owner.adjust(NOW, &request, Change::Reset);
             let next = member(round + 1);
-            hand_off((&holder, NOW), (&next, NOW), &slots);
-            holder = next;
-            merge_all(&holder, NOW, &copies);
-            assert_eq!(cells(&holder), (0, 0, 1), "{request:?}");
+            hand_off((&owner, NOW), (&next, NOW), &slots);
+            owner = next;
+            merge_all(&owner, NOW, &copies);
+            assert_eq!(cells(&owner), (0, 0, 1), "{request:?}");
         }
     }
 }
@@ -311,7 +307,7 @@ fn a_continued_log_grows_to_its_limit() {
         .find(|it| matches!(it, Algorithm::SlidingLog(_)))
         .unwrap();
     let request = request(key(1), log.into(), 1);
-    let (slots, old, new) = (slot_of(&request), first_holder(), member(2));
+    let (slots, old, new) = (slot_of(&request), first_owner(), member(2));
     charge(&old, NOW, &request);
     let writer = exported(&old, NOW, &slots)[0].writer;
     hand_off((&old, NOW), (&new, NOW), &slots);
@@ -326,10 +322,10 @@ fn a_continued_log_grows_to_its_limit() {
 }
 
 #[test]
-fn two_holders_of_one_series_agree_on_the_larger_and_report_it() {
+fn two_owners_of_one_series_agree_on_the_larger_and_report_it() {
     for charges in [[1, 2], [2, 1]] {
         let request = yearly_requests().next().unwrap();
-        let (slots, first) = (slot_of(&request), first_holder());
+        let (slots, first) = (slot_of(&request), first_owner());
         charge(&first, NOW, &request);
         let second = fail_over(&first, 2, NOW, &slots);
         second.set_cluster_state(NOW, ClusterState::Alone);
@@ -343,11 +339,11 @@ fn two_holders_of_one_series_agree_on_the_larger_and_report_it() {
     }
 }
 
-/// A crashed holder's last updates reached a replica, but not the node that took over.
+/// A crashed owner's last updates reached a replica, but not the node that took over.
 #[test]
-fn a_replica_that_was_ahead_at_a_crash_follows_the_next_holder() {
+fn a_replica_that_was_ahead_at_a_crash_follows_the_next_owner() {
     for (request, charges) in yearly_requests().flat_map(|request| [(request, 1), (request, 9)]) {
-        let (slots, crashed, replica) = (slot_of(&request), first_holder(), member(3));
+        let (slots, crashed, replica) = (slot_of(&request), first_owner(), member(3));
         (0..4).for_each(|_| _ = charge(&crashed, NOW, &request));
         let next = fail_over(&crashed, 2, NOW, &slots);
         (0..3).for_each(|_| _ = charge(&crashed, NOW, &request));
@@ -375,8 +371,8 @@ fn two_refunds_of_one_entry_both_apply_beside_a_standby_that_never_retires() {
     let standby = store_of(3);
     standby.close(&all);
     standby.adjust(later(3), &request, Change::Charge);
-    for holder in [&stalled, &next] {
-        holder.adjust(later(3), &request, Change::Refund);
+    for owner in [&stalled, &next] {
+        owner.adjust(later(3), &request, Change::Refund);
     }
     for other in [&stalled, &standby] {
         merge_all(&next, later(3), &exported(other, later(3), &all));
@@ -385,7 +381,7 @@ fn two_refunds_of_one_entry_both_apply_beside_a_standby_that_never_retires() {
     assert_eq!(used_at(&next, later(10), &request), 10);
 }
 
-/// The keys fill a third of the budget, and no holder is known to have stopped.
+/// The keys fill a third of the budget, and no owner is known to have stopped.
 #[test]
 fn a_full_store_compacts_before_it_evicts() {
     let limit = rule(100, 30 * DAY, 10);

@@ -147,11 +147,11 @@ proptest! {
             prop_assert!(verdict.remaining <= rule.capacity());
             let stats = store.stats();
             prop_assert!(stats.bytes <= stats.max_bytes);
-            prop_assert!(stats.foreign <= MAX_SERIES as u64, "{stats:?}");
+            prop_assert!(stats.remote <= MAX_SERIES as u64, "{stats:?}");
         }
         store.forget(&SlotSet::all());
         let stats = store.stats();
-        prop_assert_eq!((stats.keys, stats.foreign, stats.tombstones), (0, 0, 0));
+        prop_assert_eq!((stats.keys, stats.remote, stats.tombstones), (0, 0, 0));
     }
 }
 

@@ -64,7 +64,7 @@ fn a_refund_lasts_as_long_as_the_charge_that_it_cancels_in_a_slow_bucket() {
             "{second}"
         );
     }
-    assert_eq!((owner.stats().keys, owner.stats().foreign), (0, 0));
+    assert_eq!((owner.stats().keys, owner.stats().remote), (0, 0));
 }
 
 fn buckets() -> Vec<Algorithm> {
@@ -367,7 +367,7 @@ fn a_refund_from_before_a_reset_does_not_remove_later_charges() {
     let at = |micros: u64| NOW.saturating_add(Nanos::new(1000 * micros));
     let old = store.decide(NOW, &request(key(1), rule, 10), Mode::Consume);
     store.adjust(at(1), &request(key(1), rule, 1), Change::Reset);
-    // Foreign charges arrive before this store charges again.
+    // Remote charges arrive before this store charges again.
     admitted(&other, at(2), rule, 1);
     replicate(&other, &store, at(2));
     store.decide(at(3), &request(key(1), rule, 100), Mode::Consume);

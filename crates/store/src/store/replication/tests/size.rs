@@ -81,7 +81,7 @@ fn a_nearly_full_store_evicts_nothing_after_a_restart_and_a_handoff() {
             .filter(|request| charge(&store, now, request) != round);
         let (wrong, stats) = (wrong.count(), store.stats());
         assert_eq!((wrong, stats.evicted, stats.evicted_at_limit), (0, 0, 0));
-        assert_eq!((stats.keys, stats.foreign), (requests.len() as u64, 0));
+        assert_eq!((stats.keys, stats.remote), (requests.len() as u64, 0));
         assert!(trimmed_bytes(&store, later(round + 1)) <= before);
     }
 }

@@ -4,7 +4,7 @@ use proptest::{prelude::*, sample::Index, test_runner::RngSeed};
 use tollgate_limit::{MAX_SLICES, SlidingLog};
 
 use super::{
-    continuation::{fail_over, first_holder, hand_off, member, settle},
+    continuation::{fail_over, first_owner, hand_off, member, settle},
     *,
 };
 
@@ -47,7 +47,7 @@ enum Action {
     HandOff {
         ahead: u64,
     },
-    /// A new holder starts a series of its own, which may be folded later.
+    /// A new owner starts a series of its own, which may be folded later.
     FailOver,
     Settle,
 }
@@ -74,8 +74,8 @@ fn actions(with_other_stores: bool) -> impl Strategy<Value = Vec<(u64, Action)>>
 /// A window, and a log that is charged whatever the window admits. Only the window moves between stores.
 struct Pair {
     rule: Rule,
-    holder: Store,
-    /// How far the holder's clock is ahead of the log's.
+    owner: Store,
+    /// How far the owner's clock is ahead of the log's.
     ahead: u64,
     oracle: Store,
     charges: Vec<Receipt>,
@@ -97,7 +97,7 @@ impl Pair {
     fn new(rule: Rule) -> Self {
         Self {
             rule,
-            holder: first_holder(),
+            owner: first_owner(),
             ahead: 0,
             oracle: store_of(1_000),
             charges: Vec::new(),
@@ -117,7 +117,7 @@ impl Pair {
         match action {
             Action::Check { cost } => {
                 let (window, log) = requests(cost);
-                let verdict = self.holder.decide(local, &window, Mode::Consume);
+                let verdict = self.owner.decide(local, &window, Mode::Consume);
                 if verdict.is_allowed() {
                     let logged = self.oracle.decide(at(now), &log, Mode::Consume);
                     assert!(logged.used <= self.rule.capacity());
@@ -165,17 +165,17 @@ impl Pair {
             Action::HandOff { ahead } => {
                 let next = member(self.next_writer());
                 hand_off(
-                    (&self.holder, local),
+                    (&self.owner, local),
                     (&next, at(now + ahead)),
                     &SlotSet::all(),
                 );
-                (self.holder, self.ahead) = (next, ahead);
+                (self.owner, self.ahead) = (next, ahead);
             }
             Action::FailOver => {
                 let writer = self.next_writer();
-                self.holder = fail_over(&self.holder, writer, local, &SlotSet::all());
+                self.owner = fail_over(&self.owner, writer, local, &SlotSet::all());
             }
-            Action::Settle => settle(&self.holder, local),
+            Action::Settle => settle(&self.owner, local),
             Action::Rollback { .. } | Action::StepBack { .. } => {}
         }
     }
@@ -191,8 +191,7 @@ impl Pair {
         (window, log): (CounterRequest, CounterRequest),
         changes: [Change; 2],
     ) {
-        self.holder
-            .adjust(at(now + self.ahead), &window, changes[0]);
+        self.owner.adjust(at(now + self.ahead), &window, changes[0]);
         self.oracle.adjust(at(now), &log, changes[1]);
     }
 
@@ -201,7 +200,7 @@ impl Pair {
         while let Some(exact) = self.oracle.read(at(now), key(1), &log(10_000)) {
             now += exact.more_after.as_nanos();
             let counted = self
-                .holder
+                .owner
                 .read(at(now - 1 + self.ahead), key(1), &self.rule);
             let counted = counted.map_or(0, |verdict| verdict.used);
             prop_assert!(counted >= exact.used, "{counted} < {} at {now}", exact.used);
@@ -222,7 +221,7 @@ impl Pair {
         for time in ends.filter(|end| *end > now).chain([now]) {
             let live = self.history.iter().filter(|entry| end(entry) > time);
             let most: i64 = live.map(|(_, units)| units).sum();
-            let counted = self.holder.read(at(time + self.ahead), key(1), &self.rule);
+            let counted = self.owner.read(at(time + self.ahead), key(1), &self.rule);
             let counted = counted.map_or(0, |verdict| verdict.used.cast_signed());
             prop_assert!(counted <= most, "{counted} > {most} at {time}");
         }
@@ -395,7 +394,7 @@ proptest! {
             send(from, to, now);
         }
         for (store, ahead) in stores.into_iter().zip(clocks) {
-            (pair.holder, pair.ahead) = (store, ahead);
+            (pair.owner, pair.ahead) = (store, ahead);
             pair.verify_from(now)?;
         }
     }
@@ -517,9 +516,9 @@ fn a_settlement_after_a_handoff_spares_earlier_units() {
             pair.apply(35 * SECOND, Action::HandOff { ahead: 0 });
             let age = Nanos::new(age * SECOND);
             let refund = request(key(1), rule, 490);
-            pair.holder
+            pair.owner
                 .adjust(at(40 * SECOND), &refund, Change::RefundOf { age });
-            let used = [40, 67].map(|second| used_at(&pair.holder, at(second * SECOND), &refund));
+            let used = [40, 67].map(|second| used_at(&pair.owner, at(second * SECOND), &refund));
             assert_eq!(used, [510, 10], "{rule:?}, {age:?}");
         }
     }

@@ -1,4 +1,4 @@
-//! Reads and writes a *foreign series*: a cell with a read-only copy of one writer's counts.
+//! Reads and writes a *remote series*: a cell with a read-only copy of one writer's counts.
 //!
 //! A store usually receives such a series from another store. It also *retires* its own counts into one when it hands
 //! a key off, because the next owner goes on writing them.
@@ -6,7 +6,7 @@
 //! The times in a series stay on its writer's clock. The cell's *extra field*, a word beyond the common header fields,
 //! holds the offset to the local clock. If the writer's clock read 100 s when the local one read 530 s, that is 430 s.
 //!
-//! Invariant: a foreign series has exactly the version and words that its writer sent.
+//! Invariant: a remote series has exactly the version and words that its writer sent.
 
 use tollgate_limit::{
     Algorithm, Nanos, Rule,
@@ -14,7 +14,7 @@ use tollgate_limit::{
 };
 
 use super::{
-    CounterId, FOREIGN_FLAG, Header, RETIRED_FLAG, Role, TIME, body_mut, body_range, extra_field,
+    CounterId, Header, REMOTE_FLAG, RETIRED_FLAG, Role, TIME, body_mut, body_range, extra_field,
     extra_field_position, has_flag, init_extra_field, length, recorded_capacity, role, set_flag,
     set_word, version, word, writer,
 };
@@ -67,7 +67,7 @@ pub(in crate::store) fn init(
     let header = Header {
         id,
         version: series.version,
-        flags: FOREIGN_FLAG,
+        flags: REMOTE_FLAG,
         recorded_capacity: series.recorded_capacity,
         time: series.updated_at,
         role_word: series.writer,
@@ -83,7 +83,7 @@ pub(in crate::store) fn init(
 
 /// The series in a cell, or `None` if the cell has another role.
 pub(in crate::store) fn read(cell: &[u64]) -> Option<SeriesRef<'_>> {
-    if role(cell) != Role::Foreign {
+    if role(cell) != Role::Remote {
         return None;
     }
     Some(SeriesRef {
@@ -100,9 +100,9 @@ pub(in crate::store) fn rebase_clock(cell: &mut [u64], behind: Nanos) {
     set_word(cell, extra_field_position(cell), clock_offset);
 }
 
-/// Whether a cell is a foreign series that this store wrote, and that no other store has overwritten yet.
+/// Whether a cell is a remote series that this store wrote, and that no other store has overwritten yet.
 pub(in crate::store) fn is_retired(cell: &[u64]) -> bool {
-    role(cell) == Role::Foreign && has_flag(cell, RETIRED_FLAG)
+    role(cell) == Role::Remote && has_flag(cell, RETIRED_FLAG)
 }
 
 pub(in crate::store) fn mark_retired(cell: &mut [u64]) {
