@@ -91,7 +91,7 @@ fn describe(file: &PolicyFile, arguments: &PoliciesCheckArguments) -> Result<(),
                     limit.name()
                 ));
             }
-            if let Some(tier) = limit.match_report().miscased {
+            if let Some(tier) = limit.match_snapshot().miscased {
                 output::note(format_args!("warning: {tier}"));
             }
         }

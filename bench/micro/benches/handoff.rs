@@ -66,7 +66,7 @@ fn handoff(criterion: &mut Criterion) {
         });
         let mut handoff = join(&full);
         group.bench_function(BenchmarkId::new("message", nodes), |bench| {
-            bench.iter(|| handoff.handle_unreported(NOW, black_box(&SlotSet::new())));
+            bench.iter(|| handoff.handle_owed(NOW, black_box(&SlotSet::new())));
         });
         group.bench_function(BenchmarkId::new("peer fails and returns", nodes), |bench| {
             bench.iter(|| {

@@ -2,7 +2,7 @@
 
 mod operator;
 pub(crate) mod overrides;
-mod reports;
+mod snapshots;
 mod traffic;
 
 use std::{

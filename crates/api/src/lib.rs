@@ -3,7 +3,7 @@
 //!
 //! A check is parsed, decided and rendered in one pass. This crate reaches the node only through
 //! the traits [`Limiter`], [`front_end::DirectLimiter`] and [`Operator`].
-//! It renders the reports of `tollgate_cluster`, is independent of peers and QUIC, and takes the time from the limiter.
+//! It renders the snapshots of `tollgate_cluster`, is independent of peers and QUIC, and takes the time from the limiter.
 //!
 //! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
 
@@ -71,7 +71,7 @@ pub use self::{
         BannedKey, BucketBody, ClusterEvents, ClusterRefusals, ClusterView, ClusterWarning,
         ClusterWarnings, CounterError, CounterQuery, CounterView, EventMetrics, IdentifiedCounter,
         MemberPolicies, MemberTraffic, Metrics, Operator, PausedKey, Readiness, RecentEvent,
-        ReloadMetrics, Switches, TenantBody, TenantReports, TenantsBody, TrafficView,
+        ReloadMetrics, Switches, TenantBody, TenantSnapshots, TenantsBody, TrafficView,
         UnmatchedChecks, WarningKind,
     },
     refusal::RefusalStyle,

@@ -16,7 +16,7 @@ use prometheus_client::{
     metrics::MetricType,
     registry::Registry,
 };
-use tollgate_cluster::report::LimitReport;
+use tollgate_cluster::snapshot::LimitSnapshot;
 use tollgate_wire::identity::Phase;
 
 pub(crate) use self::scrape::{Format, Scrapes};
@@ -374,7 +374,7 @@ impl Scrape {
     }
 }
 
-fn labels_of(limit: &LimitReport) -> [(&str, &str); 2] {
+fn labels_of(limit: &LimitSnapshot) -> [(&str, &str); 2] {
     [("policy", &limit.policy), ("limit", &limit.limit)]
 }
 

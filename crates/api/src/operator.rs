@@ -21,10 +21,10 @@ use std::{
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 use thiserror::Error;
-pub use tollgate_cluster::report::Switches;
+pub use tollgate_cluster::snapshot::Switches;
 use tollgate_cluster::{
     ForgetError, Switch,
-    report::{HotReport, LimitReport, PersistenceReport, StatusReport},
+    snapshot::{HotSnapshot, LimitSnapshot, PersistenceSnapshot, StatusSnapshot},
 };
 use tollgate_limit::{
     AttributeError, Attributes, Cost, CounterRequest, KeyHash, Limit, LimitCheck, Nanos, NodeId,
@@ -32,13 +32,13 @@ use tollgate_limit::{
     Verdict,
 };
 pub use tollgate_wire::peer::health::WarningKind;
-use tollgate_wire::peer::{KeyRefusals, TrafficReport};
+use tollgate_wire::peer::{KeyRefusals, TrafficSnapshot};
 
 pub(crate) use self::metrics::ProtocolCount;
 pub use self::{
     events::{ClusterEvents, EventMetrics, RecentEvent},
     metrics::{Metrics, ReloadMetrics},
-    tenants::{BucketBody, TenantBody, TenantReports, TenantsBody},
+    tenants::{BucketBody, TenantBody, TenantSnapshots, TenantsBody},
     warnings::{
         BannedKey, ClusterWarning, ClusterWarnings, MemberPolicies, PausedKey, UnmatchedChecks,
     },
@@ -51,7 +51,7 @@ pub trait Operator: Send + Sync + 'static {
     fn cluster(&self) -> ClusterView;
 
     /// The health of persistence, if it is enabled.
-    fn persistence(&self) -> Option<PersistenceReport>;
+    fn persistence(&self) -> Option<PersistenceSnapshot>;
 
     /// The checks that this node has received: `GET /v1/traffic`.
     fn traffic(&self) -> TrafficView;
@@ -86,7 +86,7 @@ pub trait Operator: Send + Sync + 'static {
     fn cluster_traffic(&self, step_ms: u32, lag_ms: u32) -> BoxFuture<'_, Vec<MemberTraffic>>;
 
     /// Asks every member which tenants use its shared buckets.
-    fn cluster_tenants(&self) -> BoxFuture<'_, TenantReports>;
+    fn cluster_tenants(&self) -> BoxFuture<'_, TenantSnapshots>;
 
     /// Asks every member for its problems.
     fn cluster_warnings(&self) -> BoxFuture<'_, ClusterWarnings>;
@@ -175,7 +175,7 @@ pub trait Operator: Send + Sync + 'static {
 #[derive(Clone, Debug)]
 pub struct ClusterView {
     pub this: NodeId,
-    pub status: StatusReport,
+    pub status: StatusSnapshot,
     /// Why the last policy reload failed, in one line; `None` if it succeeded.
     pub policies_error: Option<String>,
     /// The same for the certificates.
@@ -190,8 +190,8 @@ pub struct ClusterView {
 #[derive(Clone, Debug)]
 pub struct TrafficView {
     pub this: NodeId,
-    pub limits: Vec<LimitReport>,
-    pub hot: HotReport,
+    pub limits: Vec<LimitSnapshot>,
+    pub hot: HotSnapshot,
 }
 
 /// Identifies one counter.
@@ -206,7 +206,7 @@ pub struct CounterQuery {
 }
 
 /// A member, and its traffic or the reason why that is missing.
-pub type MemberTraffic = (NodeId, Result<TrafficReport, String>);
+pub type MemberTraffic = (NodeId, Result<TrafficSnapshot, String>);
 
 /// The recent refusals of some counters.
 #[derive(Debug, Default)]

@@ -108,8 +108,8 @@ pub struct Handoff {
     takes: Takes,
     /// Offers that this node could not accept, and tries again with the next view.
     early_offers: EarlyOffers,
-    /// Slots that this node charged while their owners were unreachable, and has yet to report to those owners.
-    unreported: SlotSet,
+    /// Slots that this node charged while their owners were unreachable, and has yet to backfill to those owners.
+    owed: SlotSet,
     /// The slots that each source streams to this node, because this node replicates or awaits them.
     subscriptions: Subscriptions,
     /// When to drop the counters of slots that are no longer needed.
@@ -251,7 +251,7 @@ impl Handoff {
     /// Checks of `slots` have reached their deadline. Returns the slots whose checks were waiting for a handoff.
     ///
     /// Until that handoff arrives, this node decides those slots on its replica, as a stopgap. It does not become their
-    /// holder. Another member may end up owning them, so the caller must report these charges to the eventual owner.
+    /// holder. Another member may end up owning them, so the caller must backfill these charges to the eventual owner.
     pub fn handle_overdue(&mut self, slots: &SlotSet) -> SlotSet {
         let is_awaited = |slot: &SlotId| self.states.state(*slot) == SlotState::Awaiting;
         let overdue: SlotSet = slots.iter().filter(is_awaited).collect();
@@ -263,9 +263,9 @@ impl Handoff {
         overdue
     }
 
-    /// Sets the slots whose counts this node must still report to their owner, and so must not drop.
-    pub fn handle_unreported(&mut self, now: Nanos, slots: &SlotSet) {
-        self.unreported = slots.clone();
+    /// Sets the slots whose counts this node must still backfill to their owner, and so must not drop.
+    pub fn handle_owed(&mut self, now: Nanos, slots: &SlotSet) {
+        self.owed = slots.clone();
         self.finish_event(now);
     }
 
@@ -408,7 +408,7 @@ impl Handoff {
         let mut slots = view.map_or_else(SlotSet::new, |view| view.owned_or_replicated.clone());
         slots.extend(self.ledger.held());
         slots.extend(self.ledger.undelivered());
-        slots.extend(&self.unreported);
+        slots.extend(&self.owed);
         slots
     }
 

@@ -22,7 +22,7 @@
 //! INV-LATE-COUNTS-NOTHING ([`StallWatch`]), INV-DECIDED-ONCE ([`DedupRing`]), INV-GIVEN-BACK-ONCE
 //! ([`AdjustmentWindow`]), INV-REFUSAL-KEEPS-NOTHING ([`Combiner`]), INV-DENIAL-SOUND ([`NegativeCache`]),
 //! INV-SWITCHES-CONVERGE ([`SwitchBoard`]), INV-STATE-CONVERGES ([`StateMap`]),
-//! INV-OWED-UNTIL-ACKNOWLEDGED ([`ReportScheduler`]), INV-CREDIT-BOUNDED (`CreditAccounts`),
+//! INV-OWED-UNTIL-ACKNOWLEDGED ([`BackfillScheduler`]), INV-CREDIT-BOUNDED (`CreditAccounts`),
 //! INV-ONE-TOKEN (`SlotTokens`).
 //!
 //! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
@@ -44,18 +44,18 @@
 
 mod adjustment;
 mod adjustment_delivery;
+mod backfill;
 mod cause;
 mod check;
 mod circuit_breaker;
-mod failover_reports;
 mod handoff;
 mod membership;
 mod ownership;
 mod placement;
 mod replication_stream;
-pub mod report;
 mod series_transfer;
 mod slot_tokens;
+pub mod snapshot;
 mod stall_rules;
 mod stall_watch;
 mod state_map;
@@ -77,6 +77,10 @@ pub use self::{
     adjustment_delivery::{
         ADJUSTMENT_WINDOW, Acceptance, AdjustmentQueue, AdjustmentWindow, QueueFull,
     },
+    backfill::{
+        BACKFILL_INTERVAL, BACKFILL_SLOTS, BACKFILL_TIMEOUT, Backfill, BackfillScheduler,
+        BackfillTo, MAX_BACKFILLS, MAX_WITHDRAWN, OwedSlots,
+    },
     cause::Cause,
     check::{
         combiner::{Combiner, LimitVerdict},
@@ -97,10 +101,6 @@ pub use self::{
         },
     },
     circuit_breaker::{Breaker, BreakerTransition, OpenReason, PING_INTERVAL, TIMEOUTS_IN_A_ROW},
-    failover_reports::{
-        MAX_REPORTS, MAX_WITHDRAWN, REPORT_INTERVAL, REPORT_SLOTS, REPORT_TIMEOUT, Report,
-        ReportScheduler, ReportTo, UnreportedSlots,
-    },
     handoff::{FORGET_AFTER, Handoff, HandoffAction, HandoffView, RETRY, SlotState, SlotStates},
     membership::{
         Change, GRACE, MemberState, MemberView, Membership, RemovalReason, VETO,

@@ -129,9 +129,9 @@ impl ReplicationSender {
         }
     }
 
-    /// Queues the acknowledgement of a merged *report*: counts that the follower made while this node was unreachable.
-    pub fn queue_report_ack(&mut self, number: u64) {
-        self.queue.push_report_ack(number);
+    /// Queues the acknowledgement of a merged *backfill*: counts that the follower made while this node was unreachable.
+    pub fn queue_backfill_ack(&mut self, number: u64) {
+        self.queue.push_backfill_ack(number);
     }
 
     /// The next message to send.
@@ -185,7 +185,7 @@ impl ReplicationSender {
         match self.queue.pop() {
             Some(Item::Change(first)) => self.prepare_changes(now, first),
             Some(Item::Handoff(slots)) => self.prepare_handoff(now, store, &slots),
-            Some(Item::ReportAck(number)) => self.outbox.push_back(Delivery::Reported(number)),
+            Some(Item::BackfillAck(number)) => self.outbox.push_back(Delivery::Backfilled(number)),
             None => {}
         }
     }

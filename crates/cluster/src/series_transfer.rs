@@ -1,7 +1,7 @@
 //! Ages a series on its way to another node, and merges it on arrival.
 //!
 //! The sender holds it as a [`WaitingSeries`], which keeps the age of its counts right. The receiver passes it to
-//! [`merge_series`]. The senders are `replication_stream` and `failover_reports`.
+//! [`merge_series`]. The senders are `replication_stream` and `backfill`.
 
 use tollgate_limit::{MergeOutcome, Nanos, Series};
 use tollgate_store::Store;

@@ -6,7 +6,7 @@
 //! - **A grant.** A node that hands a slot off sends the token along, if it has it.
 //! - **A roll call.** A holder without the token asks every member whether it *claims* the slot: whether it holds the
 //!   slot, or has counts of it to deliver. If none does, the holder creates the token. Otherwise it asks again later,
-//!   when handoffs and reports have brought those counts.
+//!   when handoffs and backfills have brought those counts.
 //!
 //! Members respond at different times, so a slot could move from one that has yet to respond to one that has. A roll
 //! call therefore has two rounds, and fails if any member's *version* has changed in between. If none has, there was an
@@ -224,18 +224,18 @@ impl SlotTokens {
         })
     }
 
-    /// Responds to a peer's roll call, once both have the same members. `unreported` has the slots in which this node
+    /// Responds to a peer's roll call, once both have the same members. `owed` has the slots in which this node
     /// has counted in the owner's place.
     pub fn handle_request(
         &mut self,
         request: &RollCallRequest,
-        unreported: &SlotSet,
+        owed: &SlotSet,
     ) -> Option<RollCallResponse> {
         if request.members != self.members_digest() {
             return None;
         }
         let mut claimed = request.slots.intersection(&self.claimed);
-        claimed.extend(&request.slots.intersection(unreported));
+        claimed.extend(&request.slots.intersection(owed));
         match request.first_version {
             Some(version) if version == self.version => self.start_epoch(),
             Some(_) => claimed.clone_from(&request.slots),

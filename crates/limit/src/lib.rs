@@ -82,7 +82,7 @@ pub use self::{
     },
     policy::{
         ChargedAt, CheckError, DEFAULT_POLICY, DEFAULT_SLICES, Limit, LimitDescription,
-        MAX_LIMITS_PER_POLICY, MatchReport, MiscasedTier, Mismatch, MismatchCause, Pattern,
+        MAX_LIMITS_PER_POLICY, MatchSnapshot, MiscasedTier, Mismatch, MismatchCause, Pattern,
         Policies, Policy, PolicyError, RECIPE_POLICY, RecentAddresses, SkipCause, Tally,
         loses_route_parameter, moved_templates,
         overrides::{

@@ -38,7 +38,7 @@ pub use self::{
     algorithm_fields::AlgorithmFields,
     limit::{FairShare, HASHED_SETTING, Limit, LimitDescription, MeteredCheck, SHORT_WAIT, Usage},
     limit_check::{ChargedAt, Decider, LimitCheck, LimitRole, Overridden, RefusalCause},
-    match_recorder::{MatchReport, MiscasedTier},
+    match_recorder::{MatchSnapshot, MiscasedTier},
     matcher::{Mismatch, MismatchCause},
     networks::{NetworkList, PRIVATE_NETWORKS, is_private, overlap, parse_network},
     pattern::Pattern,

@@ -1,7 +1,7 @@
 //! Starts a check on its entry node.
 //!
 //! The [`EntryNode`] gives the check an id and a deadline, has the [`pipeline`] decide it, and records the result for the
-//! hot-key report and for tracing. Say that a client's check falls under two limits, one per user and one per address:
+//! hot-key snapshot and for tracing. Say that a client's check falls under two limits, one per user and one per address:
 //!
 //! 1. `select` turns the client's [`CheckRequest`] into two [`LimitCheck`]s, each with a key, a rule and a cost.
 //! 2. `start` passes them to the pipeline, which has each decided by the node that owns its key.
@@ -127,7 +127,7 @@ pub(crate) struct DirectCheck {
 
 /// What waits for a check's decision besides the caller. Most checks have neither.
 struct Observers {
-    /// Set if the check was drawn for the hot-key report.
+    /// Set if the check was drawn for the hot-key snapshot.
     sample: Option<Box<Sample>>,
     /// Set if the check is part of a sampled trace.
     span: Option<OpenSpan>,

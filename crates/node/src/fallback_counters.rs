@@ -1,7 +1,7 @@
 //! Decides a check on this node's fallback counters when neither the key's owner nor its standby can.
 //!
 //! Say that node A cannot reach a key's owner B, nor the key's standby. A must still answer its client, so A counts the
-//! key by itself. When B is reachable again, A takes those counts out and reports them to B.
+//! key by itself. When B is reachable again, A takes those counts out and backfills them to B.
 //!
 //! A limit also falls back when all nodes are stopping, so that no key has an owner. And it can be set to fall back on
 //! the minority side of a partition. In each case, the limit's [`Fallback`] setting says how to decide:
@@ -69,7 +69,7 @@ impl FallbackCounters {
     }
 
     /// Applies a later change to a counter, and returns what the owner must get. That is the part of a refund whose
-    /// charge has been reported, or a failure, because only the owner imposes bans.
+    /// charge has been backfilled, or a failure, because only the owner imposes bans.
     pub(crate) fn adjust(&self, now: Nanos, mut adjustment: Adjustment) -> Option<Adjustment> {
         let Adjustment { request, change } = &mut adjustment;
         if matches!(change, Change::Charge | Change::Failure) {
@@ -82,7 +82,7 @@ impl FallbackCounters {
         (request.cost.units() > 0).then_some(adjustment)
     }
 
-    /// Takes the counters in `slots` out of the store, so that the caller can report them to their owner or save them.
+    /// Takes the counters in `slots` out of the store, so that the caller can backfill them to their owner or save them.
     /// Appends one [`Series`] per counter to `out`.
     ///
     /// The store is emptied one shard at a time. Once `out` has gained `max_series` entries, the remaining slots are
@@ -95,7 +95,7 @@ impl FallbackCounters {
         out: &mut Vec<Series>,
     ) -> SlotSet {
         let mut skipped = SlotSet::new();
-        if !self.in_use.load(Ordering::Relaxed) || NodeMutant::FallbackNotReported.is_active() {
+        if !self.in_use.load(Ordering::Relaxed) || NodeMutant::FallbackNotBackfilled.is_active() {
             return skipped;
         }
         let end = out.len().saturating_add(max_series);
@@ -108,7 +108,7 @@ impl FallbackCounters {
                 // Failed requests, which count towards a ban, are sent to the owner separately. Leave them out here.
                 out.extend(series.into_iter().filter(|series| {
                     !matches!(series.counter, CounterKind::Failures(_))
-                        || NodeMutant::FailuresReportedTwice.is_active()
+                        || NodeMutant::FailuresBackfilledTwice.is_active()
                 }));
             } else {
                 skipped.extend(&part);
@@ -252,7 +252,7 @@ impl FallbackCounters {
 
 pub(crate) struct FallbackVerdicts {
     pub(crate) verdicts: SmallVec<Verdict, 2>,
-    /// Whether the counters now hold counts that must be reported to the owners.
+    /// Whether the counters now hold counts that must be backfilled to the owners.
     pub(crate) is_charged: bool,
 }
 

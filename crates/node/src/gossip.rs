@@ -44,7 +44,7 @@ use tollgate_wire::identity::Identity;
 
 pub use self::identity::first_identity;
 pub(crate) use self::{
-    discovery::{DiscoveryReport, list},
+    discovery::{DiscoverySnapshot, list},
     swim_intervals::DETECTION_BOUND,
 };
 use self::{
@@ -227,12 +227,12 @@ impl Control {
     }
 
     /// The result of the latest discovery round.
-    pub(crate) fn discovery(&self) -> Arc<DiscoveryReport> {
+    pub(crate) fn discovery(&self) -> Arc<DiscoverySnapshot> {
         self.published.discovery.load_full()
     }
 
     /// The shared cell that holds that result.
-    pub(crate) fn discoveries(&self) -> Arc<ArcSwap<DiscoveryReport>> {
+    pub(crate) fn discoveries(&self) -> Arc<ArcSwap<DiscoverySnapshot>> {
         Arc::clone(&self.published.discovery)
     }
 

@@ -36,7 +36,7 @@ use std::sync::{
 use parking_lot::Mutex;
 use quinn::Connection;
 use tokio::sync::Notify;
-use tollgate_cluster::{Breaker, BreakerTransition, report::Counter};
+use tollgate_cluster::{Breaker, BreakerTransition, snapshot::Counter};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_telemetry::Latencies;
 use tollgate_wire::identity::BootId;

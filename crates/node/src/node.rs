@@ -2,7 +2,7 @@
 //! [`Node::actions`], [`Node::direct_counters`], [`Node::operator_state`] and [`Node::control`].
 //!
 //! The submodules start it (`start`), run its background tasks (`router`, `maintenance`, `monitor`, `voters`,
-//! `settled_cluster`, `relay`), report its state (`report`, `findings`) and that of all members (`inspection`), and stop
+//! `settled_cluster`, `relay`), read its state (`snapshot`, `findings`) and that of all members (`inspection`), and stop
 //! it (`leave`).
 
 mod closed_keys;
@@ -14,10 +14,10 @@ mod leave;
 mod maintenance;
 mod monitor;
 mod relay;
-mod report;
 mod router;
 mod schedule;
 mod settled_cluster;
+mod snapshot;
 mod stall_tracker;
 mod start;
 #[cfg(test)]
@@ -30,7 +30,7 @@ use std::sync::{
 };
 
 use tokio::sync::{Mutex, Semaphore, mpsc};
-use tollgate_cluster::report::{HotReport, PersistenceReport, TimeoutAdvice};
+use tollgate_cluster::snapshot::{HotSnapshot, PersistenceSnapshot, TimeoutAdvice};
 use tollgate_limit::{
     Call, CheckError, CheckRequest, Cost, CounterRequest, Decision, Duty, KeyHash, KeySpace, Limit,
     LimitCheck, LimitSpec, Mode, Nanos, NowOrLater, Policies, Rule, SlotId, SlotSet,
@@ -235,8 +235,8 @@ impl Node {
 
     /// The keys checked most often through this node in the last 10 to 20 seconds, including those of other owners.
     #[must_use]
-    pub fn hot_keys(&self) -> HotReport {
-        self.traffic.hot.report(self.now())
+    pub fn hot_keys(&self) -> HotSnapshot {
+        self.traffic.hot.snapshot(self.now())
     }
 
     /// The time on this node's monotonic clock. Read it once for each check or batch.
@@ -295,8 +295,8 @@ impl Node {
 
     /// The health of persistence, if it is enabled.
     #[must_use]
-    pub fn persistence(&self) -> Option<PersistenceReport> {
-        Some(self.persister.as_ref()?.report(&self.local))
+    pub fn persistence(&self) -> Option<PersistenceSnapshot> {
+        Some(self.persister.as_ref()?.snapshot(&self.local))
     }
 
     /// The current policies.

@@ -22,7 +22,7 @@ use std::sync::{
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tollgate_cluster::{
     Author, StateChange, StateMap, Switch, SwitchBoard,
-    report::{self, OverridesReport},
+    snapshot::{self, OverridesSnapshot},
 };
 use tollgate_limit::{Attributes, Limit, NodeId, Override, OverrideId, OverrideIndex, Policy};
 use tollgate_wire::{
@@ -156,8 +156,8 @@ impl OperatorState {
     }
 
     /// The switches as this node knows them.
-    pub fn switches(&self) -> report::Switches {
-        report::Switches {
+    pub fn switches(&self) -> snapshot::Switches {
+        snapshot::Switches {
             kill: self.switches.is_killed(),
             shadow: self.switches.is_shadow(),
         }
@@ -246,10 +246,10 @@ impl OperatorState {
         *self.sequence.borrow()
     }
 
-    pub(crate) fn report(&self) -> OverridesReport {
+    pub(crate) fn snapshot(&self) -> OverridesSnapshot {
         let map = self.map.lock();
         let index = self.index();
-        OverridesReport {
+        OverridesSnapshot {
             overrides: map.override_count(),
             inactive: index.inactive_count(),
             stale_masks: index.stale_mask_count(),

@@ -21,10 +21,10 @@ mod handoff_driver;
 mod handoff_pacing;
 mod order_queue;
 mod overdue_handoff;
+mod owed;
 mod replicator;
 mod silent_seeds;
 mod token_driver;
-mod unreported;
 
 use std::sync::{
     Arc,
@@ -33,7 +33,7 @@ use std::sync::{
 
 use tollgate_cluster::{
     Adjustment, Cause, Handoff, ProvisionalCharges, SlotState, SlotStates, StallWatch,
-    report::{Counters, ReplicaReport},
+    snapshot::{Counters, ReplicaSnapshot},
 };
 use tollgate_limit::{
     Change, CounterRequest, DecidedBy, KeyHash, Mode, Nanos, NodeId, SlotId, SlotSet, Tenant,
@@ -44,8 +44,8 @@ use tollgate_wire::{identity::BootId, peer::Attribution};
 
 pub use self::silent_seeds::{FORMER_PEERS_WAIT, id_of_address};
 use self::{
-    handoff_driver::HandoffDriver, replicator::Replicator, silent_seeds::SilentSeeds,
-    token_driver::TokenDriver, unreported::Unreported,
+    handoff_driver::HandoffDriver, owed::OwedCounts, replicator::Replicator,
+    silent_seeds::SilentSeeds, token_driver::TokenDriver,
 };
 pub(crate) use self::{order_queue::OrderQueue, replicator::FollowerStream};
 use crate::{
@@ -67,13 +67,13 @@ use crate::{
 ///
 /// # Lock order
 ///
-/// The fields `handoff`, `unreported`, `replicator` and `store` have locks inside, which are taken in this order. A
+/// The fields `handoff`, `owed`, `replicator` and `store` have locks inside, which are taken in this order. A
 /// check takes only the last level, unless it times out waiting for a handoff.
 ///
-/// 1. The handoff state machine in `handoff`, or the schedule of reports in `unreported`, but never both.
+/// 1. The handoff state machine in `handoff`, or the schedule of backfills in `owed`, but never both.
 /// 2. One of the two tables of replication streams in `replicator`.
 /// 3. The send queue of one such stream: a [`FollowerStream`] or an [`OrderQueue`].
-/// 4. A shard of `store`, the journal of changes, or the sets of slots in `unreported`.
+/// 4. A shard of `store`, the journal of changes, or the sets of slots in `owed`.
 #[derive(Debug)]
 pub(crate) struct LocalNode {
     pub(crate) backlog: Arc<AdjustmentBacklog>,
@@ -86,9 +86,9 @@ pub(crate) struct LocalNode {
     pub(crate) handoff: HandoffDriver,
     /// Sends changes to the followers.
     pub(crate) replicator: Arc<Replicator>,
-    /// The slots in which this node has counted in the owner's place. It must *report* (send) those counts to the
+    /// The slots in which this node has counted in the owner's place. It must *backfill* (send) those counts to the
     /// owner.
-    pub(crate) unreported: Arc<Unreported>,
+    pub(crate) owed: Arc<OwedCounts>,
     /// Detects that this process did not run.
     pub(crate) stalls: StallWatch,
     /// Whether this node may have been replaced during a stall, and has yet to find out.
@@ -113,7 +113,7 @@ impl LocalNode {
         activity: Arc<Activity>,
         had_peers: bool,
     ) -> Self {
-        let (replicator, unreported) = (Arc::default(), Arc::new(Unreported::new()));
+        let (replicator, owed) = (Arc::default(), Arc::new(OwedCounts::new()));
         let view = control.view();
         let degradation = Degradation::default();
         let seeds = SilentSeeds::new(
@@ -123,7 +123,7 @@ impl LocalNode {
             control.discoveries(),
         );
         let tokens = TokenDriver::new(&view, seeds, &replicator, &degradation.tokens);
-        let handoff = HandoffDriver::new(&replicator, &unreported, tokens);
+        let handoff = HandoffDriver::new(&replicator, &owed, tokens);
         let store = Store::new(store);
         store.close(&SlotSet::all());
         Self {
@@ -134,7 +134,7 @@ impl LocalNode {
             slot_states: handoff.slot_states(),
             handoff,
             replicator,
-            unreported,
+            owed,
             stalls: StallWatch::new(clock.now(), config.timeouts.check_deadline.into())
                 .with_forward_timeout(config.timeouts.forward.fixed().unwrap_or_default().into()),
             activity,
@@ -302,7 +302,7 @@ impl LocalNode {
         link.map_or(Target::Unavailable, Target::Peer)
     }
 
-    /// Decides on this node's replica, and records that the charges must be reported to the owner.
+    /// Decides on this node's replica, and records that the charges must be backfilled to the owner.
     pub(crate) fn decide_on_replica(
         &self,
         now: Nanos,
@@ -313,7 +313,7 @@ impl LocalNode {
         self.store
             .decide_group(now, requests, group.tenants, mode, Slots::Any, out);
         if mode == Mode::Consume {
-            self.unreported
+            self.owed
                 .record_replica_charges(requests.iter().map(|request| request.key.slot()));
             self.activity.mark_counter_changed();
         }
@@ -379,7 +379,7 @@ impl LocalNode {
             || self.outages.may_be_unreplicated(now, adjustment)
     }
 
-    /// Rolls back a charge on this node's replica, and reports that to the owner at once. Returns false, with nothing
+    /// Rolls back a charge on this node's replica, and backfills that to the owner at once. Returns false, with nothing
     /// changed, if the replica lacks the charge.
     pub(crate) fn try_adjust_replica(&self, now: Nanos, rollback: &Adjustment) -> bool {
         let Adjustment { request, change } = rollback;
@@ -387,7 +387,7 @@ impl LocalNode {
             .store
             .refund_if_charged(now, request, *change, Slots::Any);
         if is_applied {
-            self.unreported.record_replica_rollback(request.key.slot());
+            self.owed.record_replica_rollback(request.key.slot());
             self.activity.mark_counter_changed();
         }
         is_applied
@@ -430,16 +430,16 @@ impl LocalNode {
         }
     }
 
-    pub(crate) fn replica_report(&self) -> ReplicaReport {
+    pub(crate) fn replica_snapshot(&self) -> ReplicaSnapshot {
         let (incoming_slots, outgoing_slots) = self.handoff.moving_slots();
         let incoming_slots =
             incoming_slots + self.handoff.read_tokens(TokenDriver::slots_in_roll_call);
-        ReplicaReport {
+        ReplicaSnapshot {
             incoming_slots,
             outgoing_slots,
             is_warm: self.handoff.is_warm(),
-            unreported_slots: self.unreported.pending_slot_count(),
-            ..self.replicator.report()
+            owed_slots: self.owed.pending_slot_count(),
+            ..self.replicator.snapshot()
         }
     }
 }

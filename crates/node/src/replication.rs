@@ -4,10 +4,10 @@
 //! (`source_task`). This file has the three jobs that run on timers instead:
 //!
 //! - It queues changed counters for the peers that subscribe to them.
-//! - It sends *reports*, which give a slot's owner the counts that this node made while the owner was unreachable.
+//! - It sends *backfills*, which give a slot's owner the counts that this node made while the owner was unreachable.
 //! - It fires the timeouts of handoffs. The same task repeats roll calls, and activates a joining node.
 //!
-//! Unreported counts can be in three places.
+//! Owed counts can be in three places.
 //!
 //! | Place | How the counts got there | Sending them |
 //! | --- | --- | --- |
@@ -15,7 +15,7 @@
 //! | the staging area | this node read them from disk after a restart | copies them |
 //! | the fallback counters | this node could reach neither the owner nor a replica | *withdraws* (removes) them |
 //!
-//! The [`ReportScheduler`] chooses the slots and the destination of each report, and returns that plan as a [`Report`].
+//! The [`BackfillScheduler`] chooses the slots and the destination of each backfill, and returns that plan as a [`Backfill`].
 //! Withdrawn series have no other copy, so the scheduler also keeps them until the owner acknowledges them.
 
 mod follower_task;
@@ -24,7 +24,7 @@ mod source_task;
 use std::sync::{Arc, Weak};
 
 use tokio::time::sleep_until;
-use tollgate_cluster::{Report, ReportScheduler, ReportTo, SlotState};
+use tollgate_cluster::{Backfill, BackfillScheduler, BackfillTo, SlotState};
 use tollgate_limit::{Nanos, NodeId, Series, SlotId};
 use tollgate_wire::{
     CodecError, frame,
@@ -49,7 +49,7 @@ const UNNUMBERED: u64 = 0;
 const BATCH_SIZE: usize = 1_024;
 /// The most batches in one call of [`ReplicationDriver::send`].
 const MAX_BATCHES: usize = 16;
-const MAX_REPORTS_PER_CALL: usize = 16;
+const MAX_BACKFILLS_PER_CALL: usize = 16;
 /// How often the idle handoff timer checks whether its node still exists.
 const IDLE_WAIT: Nanos = Nanos::from_millis(5_000);
 
@@ -77,10 +77,10 @@ impl ReplicationDriver {
         }
     }
 
-    /// Queues changes and reports for sending, with `buffer` as scratch space. Returns whether more changes wait.
+    /// Queues changes and backfills for sending, with `buffer` as scratch space. Returns whether more changes wait.
     pub(crate) fn send(&self, local: &LocalNode, buffer: &mut Vec<Series>) -> bool {
         let has_more = Self::publish_changes(local, buffer);
-        self.send_reports(local);
+        self.send_backfills(local);
         has_more
     }
 
@@ -91,11 +91,11 @@ impl ReplicationDriver {
             series.clear();
             let has_more = local.replicator.publish_due(store, now, BATCH_SIZE, series);
             if !series.is_empty() {
-                // A change in a slot that this node does not decide may be unknown to the owner, so schedule a report.
-                // A needless report is harmless, because merging the same counts twice changes nothing.
+                // A change in a slot that this node does not decide may be unknown to the owner, so schedule a backfill.
+                // A needless backfill is harmless, because merging the same counts twice changes nothing.
                 let slots = series.iter().map(|series| series.key.slot());
                 let not_held = slots.filter(|slot| !local.slot_states.holds(*slot));
-                local.unreported.record_replica_charges(not_held);
+                local.owed.record_replica_charges(not_held);
             }
             if !has_more {
                 return false;
@@ -104,101 +104,105 @@ impl ReplicationDriver {
         true
     }
 
-    /// Builds and queues the reports that the scheduler has ready.
-    fn send_reports(&self, local: &LocalNode) {
+    /// Builds and queues the backfills that the scheduler has ready.
+    fn send_backfills(&self, local: &LocalNode) {
         let routes = self.routes.load();
         let now = local.clock.now();
         if self.fallback_counters.is_in_use() && !local.may_be_replaced(now) {
             let is_held = |slot| local.slot_states.holds(slot);
-            local.unreported.release_decided_slots(is_held);
+            local.owed.release_decided_slots(is_held);
         }
-        let mut scheduler = local.unreported.reports();
-        for _ in 0..MAX_REPORTS_PER_CALL {
-            let Some(mut report) =
-                scheduler.poll_report(now, |slot| Self::destination(local, now, &routes, slot))
+        let mut scheduler = local.owed.backfills();
+        for _ in 0..MAX_BACKFILLS_PER_CALL {
+            let Some(mut backfill) =
+                scheduler.poll_backfill(now, |slot| Self::destination(local, now, &routes, slot))
             else {
                 return;
             };
-            let withdrawn = self.withdraw(local, now, &mut report);
-            match report.to.clone() {
+            let withdrawn = self.withdraw(local, now, &mut backfill);
+            match backfill.to.clone() {
                 Some(owner) => {
-                    Self::send_to_peer(local, now, &mut scheduler, &owner, report, withdrawn);
+                    Self::send_to_peer(local, now, &mut scheduler, &owner, backfill, withdrawn);
                 }
                 // This node has become the owner itself, so its own store gets the counts.
                 None => {
-                    local.replicator.restore(&local.store, now, &report.slots);
+                    local.replicator.restore(&local.store, now, &backfill.slots);
                     local.replicator.merge(&local.store, now, withdrawn);
-                    // With zero frames, the scheduler expects no acknowledgement and considers the report complete.
-                    scheduler.handle_sent(now, report, (0, Vec::new()));
+                    // With zero frames, the scheduler expects no acknowledgement and considers the backfill complete.
+                    scheduler.handle_sent(now, backfill, (0, Vec::new()));
                 }
             }
         }
     }
 
-    /// Withdraws the fallback counts of a report's slots. The result includes the series of failed earlier attempts.
-    fn withdraw(&self, local: &LocalNode, now: Nanos, report: &mut Report) -> Vec<Series> {
-        let (unreported, fallback) = (&local.unreported, &self.fallback_counters);
-        let mut withdrawn = std::mem::take(&mut report.kept);
+    /// Withdraws the fallback counts of a backfill's slots. The result includes the series of failed earlier attempts.
+    fn withdraw(&self, local: &LocalNode, now: Nanos, backfill: &mut Backfill) -> Vec<Series> {
+        let (owed, fallback) = (&local.owed, &self.fallback_counters);
+        let mut withdrawn = std::mem::take(&mut backfill.kept);
         // While this node is cut off from the majority, some fallback counters are still enforcing limits. Skip their
-        // slots. `unreported` schedules those again once the majority is back.
-        let slots = unreported.without_minority_slots(report.slots.clone());
-        // The scheduler can keep only `room` more series. Slots whose series do not fit are left for a later report.
-        let left_over = fallback.withdraw(now, &slots, report.room, &mut withdrawn);
-        unreported.mark_due(&left_over);
+        // slots. `owed` schedules those again once the majority is back.
+        let slots = owed.without_minority_slots(backfill.slots.clone());
+        // The scheduler can keep only `room` more series. Slots whose series do not fit are left for a later backfill.
+        let left_over = fallback.withdraw(now, &slots, backfill.room, &mut withdrawn);
+        owed.mark_due(&left_over);
         withdrawn
     }
 
-    /// Queues a report of the `withdrawn` series, and of the counts in the other two places.
+    /// Queues a backfill of the `withdrawn` series, and of the counts in the other two places.
     fn send_to_peer(
         local: &LocalNode,
         now: Nanos,
-        scheduler: &mut ReportScheduler,
+        scheduler: &mut BackfillScheduler,
         owner: &NodeId,
-        report: Report,
+        backfill: Backfill,
         withdrawn: Vec<Series>,
     ) {
         let Some(queue) = local.replicator.order_queue(owner) else {
-            scheduler.handle_unsent(now, &report, withdrawn);
+            scheduler.handle_unsent(now, &backfill, withdrawn);
             return;
         };
         let mut series = withdrawn.clone();
         if let Some(persistence) = local.replicator.persistence.get() {
-            persistence.staging.export(now, &report.slots, &mut series);
+            persistence
+                .staging
+                .export(now, &backfill.slots, &mut series);
         }
         // This exports only what this node has counted, not the rest of the replica.
-        local.store.export_local(now, &report.slots, &mut series);
+        local.store.export_local(now, &backfill.slots, &mut series);
         let frames = split_into_frames(series);
         let frame_count = u64::try_from(frames.len()).unwrap_or(u64::MAX);
-        let numbers = scheduler.handle_sent(now, report, (frame_count, withdrawn));
+        let numbers = scheduler.handle_sent(now, backfill, (frame_count, withdrawn));
         for (number, series) in numbers.zip(frames) {
-            queue.push(Order::Report { number, series });
+            queue.push(Order::Backfill { number, series });
         }
     }
 
-    fn destination(local: &LocalNode, now: Nanos, routes: &Routes, slot: SlotId) -> ReportTo {
+    fn destination(local: &LocalNode, now: Nanos, routes: &Routes, slot: SlotId) -> BackfillTo {
         let replicator = &local.replicator;
         let has_room = |peer| replicator.order_queue(peer).is_some_and(|it| it.has_room());
         match local.target(routes, slot) {
             // This node owns the slot, but its previous holder is late in handing it off. Wait until
             // that completes, or until another node turns out to hold the slot.
-            Target::Local if local.slot_states.state(slot) == SlotState::Overdue => ReportTo::Later,
-            // A permit would go into this store, and its release to the node that has taken over.
-            Target::Local if local.may_be_replaced(now) => ReportTo::Later,
-            Target::Local => ReportTo::Here,
-            Target::Peer(link) if link.is_usable() && has_room(link.peer()) => {
-                ReportTo::Peer(link.peer().clone())
+            Target::Local if local.slot_states.state(slot) == SlotState::Overdue => {
+                BackfillTo::Later
             }
-            // The owner cannot take a report now. Checks may still be using the fallback counters, so leave those.
-            Target::Peer(_) | Target::Unavailable => ReportTo::Later,
+            // A permit would go into this store, and its release to the node that has taken over.
+            Target::Local if local.may_be_replaced(now) => BackfillTo::Later,
+            Target::Local => BackfillTo::Here,
+            Target::Peer(link) if link.is_usable() && has_room(link.peer()) => {
+                BackfillTo::Peer(link.peer().clone())
+            }
+            // The owner cannot take a backfill now. Checks may still be using the fallback counters, so leave those.
+            Target::Peer(_) | Target::Unavailable => BackfillTo::Later,
         }
     }
 
-    /// Allows [`send`](Self::send) to report the fallback counters that have waited long enough. Called once a second.
-    pub(crate) fn review_unreported(local: &LocalNode) {
-        local.unreported.review(local.degradation.is_minority());
-        // The handoff state machine drops unused replicas. Tell it which ones have yet to be reported.
-        if let Some(slots) = local.unreported.poll_due_slots() {
-            local.handoff_event(|machine, now| machine.handle_unreported(now, &slots));
+    /// Allows [`send`](Self::send) to backfill the fallback counters that have waited long enough. Called once a second.
+    pub(crate) fn review_owed(local: &LocalNode) {
+        local.owed.review(local.degradation.is_minority());
+        // The handoff state machine drops unused replicas. Tell it which ones have yet to be backfilled.
+        if let Some(slots) = local.owed.poll_due_slots() {
+            local.handoff_event(|machine, now| machine.handle_owed(now, &slots));
         }
     }
 
@@ -263,7 +267,7 @@ fn split_into_frames(series: Vec<Series>) -> Vec<Vec<Series>> {
     frames
 }
 
-/// Appends a frame whose message `put` writes. The limit ids of a batch's or a report's `series` precede it.
+/// Appends a frame whose message `put` writes. The limit ids of a batch's or a backfill's `series` precede it.
 fn put_frame(
     bytes: &mut Vec<u8>,
     series: Option<&[Series]>,

@@ -1,4 +1,4 @@
-//! Derives the cluster's warnings from a [`HealthReport`] of each member.
+//! Derives the cluster's warnings from a [`HealthSnapshot`] of each member.
 //!
 //! A member states its own problems. Others, such as a limit that applies on no member, show only in the sum of the
 //! reports. Every message names a cause and a remedy.
@@ -12,7 +12,7 @@ pub(crate) mod credit;
 pub(crate) mod durability;
 pub(crate) mod duties;
 pub(crate) mod fair_share;
-pub(crate) mod health_report;
+pub(crate) mod health_snapshot;
 mod redis_commands;
 pub(crate) mod saturation;
 #[cfg(test)]
@@ -29,7 +29,7 @@ use tollgate_cluster::MAX_MEMBERS;
 use tollgate_limit::Nanos;
 use tollgate_limit::text::{format_time, printable};
 use tollgate_node::credentials::Lifetime;
-use tollgate_wire::peer::health::{Finding, HealthReport, MEMBERS};
+use tollgate_wire::peer::health::{Finding, HealthSnapshot, MEMBERS};
 
 pub(crate) use self::{redis_commands::RejectedCommands, unchecked::UncheckedRequests};
 
@@ -48,7 +48,7 @@ const TESTED_MEMBERS: usize = 120;
 #[derive(Debug, Default)]
 pub(crate) struct Survey {
     /// The node that asked is first.
-    pub(crate) reports: Vec<(String, HealthReport)>,
+    pub(crate) snapshots: Vec<(String, HealthSnapshot)>,
     /// The active members that did not report, and why.
     pub(crate) silent: Vec<(String, String)>,
     /// Whether the node had too many queries in progress to ask the others.
@@ -62,15 +62,15 @@ impl Survey {
     pub(crate) fn into_warnings(self) -> ClusterWarnings {
         let mut warnings = switch_warnings(self.switches);
         warnings.extend(self.down_members());
-        warnings.extend(self.missing_reports());
-        warnings.extend(caller_problems::merge(&self.reports));
-        warnings.extend(unchecked::sum(&self.reports));
-        warnings.extend(closed_keys::debts(&self.reports));
-        warnings.extend(callers::skipped_limits(&self.reports));
-        let unmatched = callers::unmatched_limits(&self.reports, &mut warnings);
+        warnings.extend(self.missing_snapshots());
+        warnings.extend(caller_problems::merge(&self.snapshots));
+        warnings.extend(unchecked::sum(&self.snapshots));
+        warnings.extend(closed_keys::debts(&self.snapshots));
+        warnings.extend(callers::skipped_limits(&self.snapshots));
+        let unmatched = callers::unmatched_limits(&self.snapshots, &mut warnings);
         warnings.extend(duties::unmet(&self));
-        warnings.extend(callers::missed_tiers(&self.reports));
-        warnings.extend(callers::addresses(&self.reports));
+        warnings.extend(callers::missed_tiers(&self.snapshots));
+        warnings.extend(callers::addresses(&self.snapshots));
         warnings.extend(self.own_problems());
         warnings.extend(self.different_policies());
         warnings.extend(self.wrong_clocks());
@@ -78,19 +78,22 @@ impl Survey {
         warnings.extend(self.of_policies);
         warnings.sort_by_key(|it| WarningKind::from_name(&it.kind));
         let open_advice = self
-            .reports
+            .snapshots
             .iter()
-            .flat_map(|(_, report)| &report.open_advice);
+            .flat_map(|(_, snapshot)| &snapshot.open_advice);
         let advice_kinds = BTreeSet::from_iter(open_advice.map(|(kind, _)| kind));
         let (advice, warnings) = warnings.into_iter().partition(|warning| {
             WarningKind::is_advice(&warning.kind) || advice_kinds.contains(&warning.kind)
         });
-        let pauses = closed_keys::pauses(&self.reports);
-        let members = self.reports.into_iter().map(|(id, report)| MemberPolicies {
-            id,
-            release: report.release,
-            policies: report.policies,
-        });
+        let pauses = closed_keys::pauses(&self.snapshots);
+        let members = self
+            .snapshots
+            .into_iter()
+            .map(|(id, snapshot)| MemberPolicies {
+                id,
+                release: snapshot.release,
+                policies: snapshot.policies,
+            });
         let members = members.collect();
         ClusterWarnings {
             warnings,
@@ -105,13 +108,13 @@ impl Survey {
     }
 
     fn down_members(&self) -> Vec<ClusterWarning> {
-        let down = self.reports.iter().rev().flat_map(|(_, it)| &it.down);
+        let down = self.snapshots.iter().rev().flat_map(|(_, it)| &it.down);
         let mut down: BTreeMap<_, _> = down.map(|(id, age_ms)| (id, *age_ms)).collect();
-        for (id, _) in &self.reports {
+        for (id, _) in &self.snapshots {
             down.remove(id);
         }
         let address = |id: &str| {
-            self.reports
+            self.snapshots
                 .iter()
                 .find_map(|(_, it)| it.down_addresses.get(id))
         };
@@ -146,7 +149,7 @@ impl Survey {
     }
 
     fn too_many_members(&self) -> Option<ClusterWarning> {
-        let count = self.reports.len() + self.silent.len();
+        let count = self.snapshots.len() + self.silent.len();
         let (kind, effect) = match count {
             0..=TESTED_MEMBERS => return None,
             MAX_MEMBERS.. => (
@@ -164,7 +167,7 @@ impl Survey {
         Some(warning(kind, &message, &[]))
     }
 
-    fn missing_reports(&self) -> Vec<ClusterWarning> {
+    fn missing_snapshots(&self) -> Vec<ClusterWarning> {
         let mut warnings = Vec::new();
         for (cause, ids) in group(self.silent.iter().map(|(id, cause)| (cause, id.as_str()))) {
             let message = format!(
@@ -185,11 +188,11 @@ impl Survey {
     /// The problems that members state themselves. One that several members have appears once.
     fn own_problems(&self) -> impl Iterator<Item = ClusterWarning> {
         let stated = self
-            .reports
+            .snapshots
             .iter()
-            .flat_map(|(id, report)| {
-                let findings = report.problems.iter().chain(&report.advice);
-                let findings = findings.chain(&report.open_advice);
+            .flat_map(|(id, snapshot)| {
+                let findings = snapshot.problems.iter().chain(&snapshot.advice);
+                let findings = findings.chain(&snapshot.open_advice);
                 findings.map(|finding| (finding, id.as_str()))
             })
             // A member of 0.11.0 states this beside its count.
@@ -201,9 +204,9 @@ impl Survey {
                 false => format!("{text} (reported by {names})"),
             };
             let policies = self
-                .reports
+                .snapshots
                 .iter()
-                .filter_map(|(_, report)| report.file_policies.get(text));
+                .filter_map(|(_, snapshot)| snapshot.file_policies.get(text));
             ClusterWarning {
                 file_policies: policies.flatten().cloned().collect(),
                 ..named_warning(kind, &message, &ids)
@@ -213,11 +216,12 @@ impl Survey {
 
     /// Each release has its own fingerprints, so this compares only members of the same one.
     fn different_policies(&self) -> Vec<ClusterWarning> {
-        let Some((this, _)) = self.reports.first() else {
+        let Some((this, _)) = self.snapshots.first() else {
             return Vec::new();
         };
-        let reports = self.reports.iter();
-        let releases = group(reports.map(|(id, it)| (&it.release, (id.as_str(), &it.fingerprint))));
+        let snapshots = self.snapshots.iter();
+        let releases =
+            group(snapshots.map(|(id, it)| (&it.release, (id.as_str(), &it.fingerprint))));
         releases
             .into_values()
             .filter_map(|members| policy_difference(this, members.into_iter()))
@@ -226,7 +230,7 @@ impl Survey {
 
     /// Compares each clock with the one that most others agree with. The node that asked wins a tie.
     fn wrong_clocks(&self) -> Vec<ClusterWarning> {
-        let clocks = || self.reports.iter().map(|(id, it)| (id, it.unix_ms));
+        let clocks = || self.snapshots.iter().map(|(id, it)| (id, it.unix_ms));
         let far_from = |time: u64| clocks().filter(move |it| it.1.abs_diff(time) > SAFE_SKEW_MS);
         let disputed = clocks().filter(|it| far_from(it.1).next().is_some());
         let Some((reference, time)) = disputed.min_by_key(|it| far_from(it.1).count()) else {

@@ -57,12 +57,12 @@ pub enum NodeMutant {
     PartialChargeIsFinal,
     /// A charge whose reply arrives after the timeout is not rolled back.
     LateChargeKept,
-    /// Requests admitted by a fallback are never reported to the owner.
-    FallbackNotReported,
+    /// Requests admitted by a fallback are never backfilled to the owner.
+    FallbackNotBackfilled,
     /// A receipt that was already redeemed is accepted again.
     ReceiptReusable,
-    /// Failures that a node counted locally during fallback are reported to the owner a second time.
-    FailuresReportedTwice,
+    /// Failures that a node counted locally during fallback are backfilled to the owner a second time.
+    FailuresBackfilledTwice,
     /// A key without a current reading is taken for unused, so that each membership change renews its credit.
     CreditWithoutReading,
     /// A node restores none of its saved counters.

@@ -10,7 +10,7 @@ use tollgate_wire::peer::health::{KeyLabel, ListedBan, MAX_LISTED_BANS};
 
 use crate::closed_keys::label;
 
-/// Longer attributes are left out, so that a full list fits in a health report.
+/// Longer attributes are left out, so that a full list fits in a health snapshot.
 const MAX_ATTRIBUTE_BYTES: usize = 512;
 
 #[derive(Debug, Default)]
@@ -74,7 +74,7 @@ impl BannedKeys {
     }
 
     /// Bans that an edit has ended stay in the list unreported, because they apply again if it is undone.
-    pub fn report(&self, now: Nanos, policies: &Policies) -> Vec<ListedBan> {
+    pub fn snapshot(&self, now: Nanos, policies: &Policies) -> Vec<ListedBan> {
         let mut bans = self.0.lock();
         bans.retain(|_, ban| ban.end > now);
         let current = bans.iter().filter(|(_, ban)| ban.applies_under(policies));

@@ -113,7 +113,7 @@ impl ClosedKeys {
         }
     }
 
-    pub fn report(&self, now: Nanos) -> Vec<ClosedKey> {
+    pub fn snapshot(&self, now: Nanos) -> Vec<ClosedKey> {
         let closed = |name: &KeyLabel, cause, end: Nanos| ClosedKey {
             name: name.clone(),
             cause,

@@ -8,9 +8,9 @@
 //! within a period, so the stride doubles after every [`SAMPLES_PER_PERIOD`] samples.
 //!
 //! Most keys of a quiet node do not recur. A key's first sample, if admitted, therefore goes to [`FirstSamples`] and not
-//! to the sketch. A report adds that sample to the count of a key that the sketch has.
+//! to the sketch. A snapshot adds that sample to the count of a key that the sketch has.
 //!
-//! A report covers the current and the previous period; the [`refusals`] are kept for an hour, and those in shadow mode for a day.
+//! A snapshot covers the current and the previous period; the [`refusals`] are kept for an hour, and those in shadow mode for a day.
 //! It shows only the mask of a credential. An operator may later ask for the counter of a masked key, so the node remembers its alias.
 
 mod first_samples;
@@ -29,12 +29,12 @@ use std::{
 
 use parking_lot::Mutex;
 use smallvec::SmallVec;
-use tollgate_cluster::report::{HotKey, HotReport};
+use tollgate_cluster::snapshot::{HotKey, HotSnapshot};
 use tollgate_limit::{
     CheckRequest, Decision, DirectCounter, KeyHash, Limit, LimitCheck, Nanos, NowOrLater,
     SpaceSaving, Tracked,
 };
-use tollgate_wire::peer::{KeyCounts, PeriodReport, RefusedKey, TrafficReport};
+use tollgate_wire::peer::{KeyCounts, PeriodSnapshot, RefusedKey, TrafficSnapshot};
 
 pub(crate) use self::key_name::text_of;
 use self::{
@@ -63,7 +63,7 @@ pub struct HotKeys {
     reported_aliases: Mutex<Aliases>,
 }
 
-/// The refusals that a report counts.
+/// The refusals that a snapshot counts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum RefusalKind {
     Enforced,
@@ -348,7 +348,7 @@ impl HotKeys {
     }
 
     /// The most frequent keys of the current and the previous period.
-    pub fn report(&self, now: Nanos) -> HotReport {
+    pub fn snapshot(&self, now: Nanos) -> HotSnapshot {
         let Ranking { length, keys } = self.rank(now);
         self.remember_aliases(keys.iter().map(|entry| &*entry.name));
         let keys = keys.into_iter().map(|entry| HotKey {
@@ -361,10 +361,10 @@ impl HotKeys {
             refused: entry.refused,
         });
         let keys = keys.collect();
-        HotReport { length, keys }
+        HotSnapshot { length, keys }
     }
 
-    /// As many of those keys as a [`TrafficReport`] takes, and the time that they cover. Half are the most frequent,
+    /// As many of those keys as a [`TrafficSnapshot`] takes, and the time that they cover. Half are the most frequent,
     /// and half the most refused of the rest.
     pub(crate) fn busiest(&self, now: Nanos, kind: RefusalKind) -> (Nanos, Vec<KeyCounts>) {
         let Ranking { length, mut keys } = self.rank(now);
@@ -375,10 +375,10 @@ impl HotKeys {
                 RefusalKind::Both => key.refused,
             };
         }
-        if let Some(rest) = keys.get_mut(TrafficReport::MAX_KEYS / 2..) {
+        if let Some(rest) = keys.get_mut(TrafficSnapshot::MAX_KEYS / 2..) {
             rest.sort_by_key(|it| Reverse(it.refused));
         }
-        keys.truncate(TrafficReport::MAX_KEYS);
+        keys.truncate(TrafficSnapshot::MAX_KEYS);
         self.remember_aliases(keys.iter().map(|entry| &*entry.name));
         let counts = keys.into_iter().map(|entry| {
             let mut counts = zero_counts(entry.limit.policy(), entry.limit.name(), entry.name);
@@ -388,7 +388,7 @@ impl HotKeys {
         (length, counts.collect())
     }
 
-    /// The most refused keys of the last `span`, as many as a [`PeriodReport`] takes.
+    /// The most refused keys of the last `span`, as many as a [`PeriodSnapshot`] takes.
     pub(crate) fn most_refused(
         &self,
         now: Nanos,
@@ -403,7 +403,7 @@ impl HotKeys {
             RefusalKind::Both => Refusals::since(&[&periods.enforced, &periods.shadow], start),
         };
         drop(periods);
-        totals.truncate(PeriodReport::MAX_KEYS);
+        totals.truncate(PeriodSnapshot::MAX_KEYS);
         self.remember_aliases(totals.iter().map(|total| &*total.description.name));
         let keys = totals.iter().map(|total| {
             let mut key = zero_counts(
@@ -421,7 +421,7 @@ impl HotKeys {
         keys.collect()
     }
 
-    /// Forgets the names of refused keys that no report can cover.
+    /// Forgets the names of refused keys that no snapshot can cover.
     pub(crate) fn expire(&self, now: Nanos) {
         let mut periods = self.periods.lock();
         periods.enforced.expire(now);

@@ -4,7 +4,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tollgate_cluster::report::{LATENCY_BOUNDS_MICROS, LatencyReading};
+use tollgate_cluster::snapshot::{LATENCY_BOUNDS_MICROS, LatencyReading};
 use tollgate_limit::Nanos;
 
 #[derive(Debug, Default)]

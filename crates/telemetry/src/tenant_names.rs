@@ -1,4 +1,4 @@
-//! Remembers the names of recently sampled tenants, for the report of who uses a shared bucket. Owners have only hashes.
+//! Remembers the names of recently sampled tenants, for the snapshot of who uses a shared bucket. Owners have only hashes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,7 +7,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tollgate_limit::{Attributes, KeyHash, LimitCheck, Nanos};
-use tollgate_wire::peer::sharing::{TenantName, TenantReport};
+use tollgate_wire::peer::sharing::{TenantName, TenantSnapshot};
 
 use crate::hot_keys::text_of;
 
@@ -38,7 +38,7 @@ impl TenantNames {
                 continue;
             };
             let mut names = self.0.lock();
-            if names.newer.len() >= TenantReport::MAX_NAMES / 2 {
+            if names.newer.len() >= TenantSnapshot::MAX_NAMES / 2 {
                 if now < names.next_rotation {
                     return;
                 }

@@ -15,12 +15,12 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tollgate_cluster::report::Counter;
-use tollgate_limit::{DecidedBy, Decider, Limit, LimitCheck, MatchReport, Nanos, Tally};
+use tollgate_cluster::snapshot::Counter;
+use tollgate_limit::{DecidedBy, Decider, Limit, LimitCheck, MatchSnapshot, Nanos, Tally};
 use tollgate_store::Store;
 use tollgate_wire::peer::{
-    CheckCounts, LimitChecks, LimitCounts, PeriodReport, Query, QueryReply, TrafficReport,
-    sharing::TenantReport,
+    CheckCounts, LimitChecks, LimitCounts, PeriodSnapshot, Query, QueryReply, TrafficSnapshot,
+    sharing::TenantSnapshot,
 };
 
 use self::shadow::{RefusalsByMode, ShadowHistory};
@@ -97,7 +97,7 @@ struct LimitHistory {
     skipped_at_load: u64,
 }
 
-/// Divides the past into the steps of a chart: [`TrafficReport::STEPS`] complete ones, then the current one.
+/// Divides the past into the steps of a chart: [`TrafficSnapshot::STEPS`] complete ones, then the current one.
 ///
 /// At 12:00:20, one-minute steps have a `length_ms` of 60,000 and a `current_ms` of 20,000. The node that asks sends
 /// both to all nodes, so their steps line up and can be summed even if their clocks differ.
@@ -223,7 +223,7 @@ impl Traffic {
     pub fn sample(&self, now: Nanos) {
         self.hot.expire(now);
         let mut histories = self.histories.lock();
-        if now.saturating_sub(histories.matches_aged_at) >= MatchReport::TICK {
+        if now.saturating_sub(histories.matches_aged_at) >= MatchSnapshot::TICK {
             histories.matches_aged_at = now;
             for (limit, _) in histories.limits.values() {
                 limit.age_matches();
@@ -301,60 +301,60 @@ impl Traffic {
         }
     }
 
-    fn tenant_report(&self, now: Nanos, store: &Store) -> TenantReport {
+    fn tenant_report(&self, now: Nanos, store: &Store) -> TenantSnapshot {
         let parts = self.tenant_names.parts().into_iter();
         let refusals = parts.map(|part| (part, self.refusals.read(now, part).count));
-        TenantReport {
+        TenantSnapshot {
             shares: store.tenant_shares(
                 now,
-                TenantReport::MAX_BUCKETS,
-                TenantReport::TENANTS_PER_BUCKET,
+                TenantSnapshot::MAX_BUCKETS,
+                TenantSnapshot::TENANTS_PER_BUCKET,
             ),
             names: self.tenant_names.all(),
-            buckets: store.shared_buckets(now, TenantReport::MAX_BUCKETS),
+            buckets: store.shared_buckets(now, TenantSnapshot::MAX_BUCKETS),
             refusals: refusals.filter(|(_, count)| *count > 0).collect(),
         }
     }
 
-    fn full_report(&self, now: Nanos, step_ms: u32, lag_ms: u32) -> TrafficReport {
+    fn full_report(&self, now: Nanos, step_ms: u32, lag_ms: u32) -> TrafficSnapshot {
         let steps = Steps {
             length_ms: step_ms.into(),
             // The last complete step ended `lag_ms` ago, so the current step has lasted that long.
             current_ms: lag_ms.into(),
         };
-        let mut report = self.report(now, steps);
-        let span = steps.start_age(TrafficReport::STEPS);
-        report.shadow = Some(Box::new(shadow::report(self, now, span, &report)));
+        let mut snapshot = self.snapshot(now, steps);
+        let span = steps.start_age(TrafficSnapshot::STEPS);
+        snapshot.shadow = Some(Box::new(shadow::snapshot(self, now, span, &snapshot)));
 
-        report.period = PeriodReport {
+        snapshot.period = PeriodSnapshot {
             refused: self.hot.most_refused(now, span, RefusalKind::Both),
             skipped: self.checks_by_limit(now, span, Tally::skipped, |it| &it.skipped),
             remote: self.checks_by_limit(now, span, Tally::remote, |it| &it.remote),
         };
-        report
+        snapshot
     }
 
     /// Reports the busiest keys, the checks over time, and the busiest limits.
-    fn report(&self, at: Nanos, steps: Steps) -> TrafficReport {
+    fn snapshot(&self, at: Nanos, steps: Steps) -> TrafficSnapshot {
         let uptime = at.saturating_sub(self.started);
         let (keys_span, keys) = self.hot.busiest(at, RefusalKind::Both);
-        let mut report = TrafficReport {
+        let mut snapshot = TrafficSnapshot {
             uptime_ms: uptime.ceil_millis(),
             recent_ms: uptime.min(RECENT).ceil_millis(),
             keys_ms: keys_span.min(uptime).ceil_millis(),
             keys,
-            ..TrafficReport::default()
+            ..TrafficSnapshot::default()
         };
         let histories = self.histories.lock();
         let current = Sample {
             at,
             totals: self.totals(),
         };
-        report.recent = histories.checks.counts_in_last(RECENT, current);
-        report.history = checks_per_step(&histories.checks, current, steps);
-        let whole_chart = steps.start_age(TrafficReport::STEPS);
-        report.limits = self.busiest_limits(&histories, at, whole_chart);
-        report
+        snapshot.recent = histories.checks.counts_in_last(RECENT, current);
+        snapshot.history = checks_per_step(&histories.checks, current, steps);
+        let whole_chart = steps.start_age(TrafficSnapshot::STEPS);
+        snapshot.limits = self.busiest_limits(&histories, at, whole_chart);
+        snapshot
     }
 
     /// The limits that had checks in the last `span`, busiest first.
@@ -402,7 +402,7 @@ impl Traffic {
             }
         }
         limits.sort_by_key(|it| Reverse(it.checks));
-        limits.truncate(TrafficReport::MAX_LIMITS);
+        limits.truncate(TrafficSnapshot::MAX_LIMITS);
         limits
     }
 
@@ -414,13 +414,13 @@ impl Traffic {
 
 fn keep_busiest(limits: &mut Vec<LimitCounts>) {
     limits.sort_by_key(|it| Reverse(it.total.admitted.saturating_add(it.total.refused)));
-    limits.truncate(TrafficReport::MAX_LIMITS);
+    limits.truncate(TrafficSnapshot::MAX_LIMITS);
 }
 
 /// The checks in each step, oldest first. The last entry is the current, incomplete step.
 fn checks_per_step(history: &History, current: Sample, steps: Steps) -> Vec<CheckCounts> {
     let since_start_of = |step| history.counts_in_last(steps.start_age(step), current);
-    let complete = (1..=TrafficReport::STEPS).rev();
+    let complete = (1..=TrafficSnapshot::STEPS).rev();
     let complete = complete.map(|step| difference(since_start_of(step), since_start_of(step - 1)));
     complete.chain([since_start_of(0)]).collect()
 }

@@ -22,7 +22,7 @@ mod tag;
 mod traffic;
 
 pub use self::{
-    check::{CheckHead, MAX_ASKS, PeerRequest, Route},
+    check::{CheckHead, MAX_PEER_REQUESTS, PeerRequest, Route},
     operator_state::{StateEntry, StateMessage, StateValue, StateVersion},
     query::{KeyRefusals, Query, QueryReply},
     reply::{
@@ -36,7 +36,7 @@ pub use self::{
     status::{Absence, Loss, MemberStatus},
     switches::{Register, Switches},
     traffic::{
-        CheckCounts, KeyCounts, LimitChecks, LimitCounts, PeriodReport, RefusedKey, ShadowReport,
-        TrafficReport,
+        CheckCounts, KeyCounts, LimitChecks, LimitCounts, PeriodSnapshot, RefusedKey,
+        ShadowSnapshot, TrafficSnapshot,
     },
 };

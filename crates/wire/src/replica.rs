@@ -24,9 +24,9 @@ use crate::{
     frame::MAX_PEER_FRAME,
 };
 
-/// The most series in one batch or report, enforced when encoding and decoding.
+/// The most series in one batch or backfill, enforced when encoding and decoding.
 pub const MAX_BATCH: usize = 4_096;
-/// A batch or report ends once its series reach this size, by [`size_of`]. It still fits in a frame if
+/// A batch or backfill ends once its series reach this size, by [`size_of`]. It still fits in a frame if
 /// the last series is the longest possible.
 pub const BATCH_BYTES: usize = 256 << 10;
 const _: () = assert!(BATCH_BYTES + MAX_WORDS * 9 < MAX_PEER_FRAME - 4_096);
@@ -48,7 +48,7 @@ pub enum Order {
     /// The follower holds these slots but no longer owns them, and asks the source to take them.
     Offer(SlotSet),
     /// Counts that the follower made during failover or fallback, in slots that it does not hold.
-    Report {
+    Backfill {
         /// A sequence number, which the acknowledgement repeats.
         number: u64,
         /// The counts.
@@ -65,8 +65,8 @@ pub enum Delivery {
     ReplicaComplete(SlotSet),
     /// The final delta of these slots is complete, and the source no longer decides them.
     Final(SlotSet),
-    /// Acknowledges the report with this number.
-    Reported(u64),
+    /// Acknowledges the backfill with this number.
+    Backfilled(u64),
 }
 
 /// The header of an [`Order`]; slots or series follow. Only append variants.
@@ -76,13 +76,13 @@ enum RawOrder {
     Take,
     Acked,
     Offer,
-    Report { number: u64 },
+    Backfill { number: u64 },
 }
 
 /// Appends an order to a body. Discard the body after an error.
 ///
 /// # Errors
-/// [`CodecError::TooLarge`] if a report exceeds a bound that [`put_delivery`] lists for batches.
+/// [`CodecError::TooLarge`] if a backfill exceeds a bound that [`put_delivery`] lists for batches.
 pub fn put_order(body: &mut Vec<u8>, order: &Order) -> Result<(), CodecError> {
     let start = body.len();
     let (raw, slots) = match order {
@@ -90,8 +90,8 @@ pub fn put_order(body: &mut Vec<u8>, order: &Order) -> Result<(), CodecError> {
         Order::Take(slots) => (RawOrder::Take, slots),
         Order::Acked(slots) => (RawOrder::Acked, slots),
         Order::Offer(slots) => (RawOrder::Offer, slots),
-        Order::Report { number, series } => {
-            codec::put(body, &RawOrder::Report { number: *number })?;
+        Order::Backfill { number, series } => {
+            codec::put(body, &RawOrder::Backfill { number: *number })?;
             put_batch(body, series)?;
             return codec::fits(body.len().saturating_sub(start));
         }
@@ -111,7 +111,7 @@ pub fn read_order(mut body: &[u8]) -> Result<Order, CodecError> {
         RawOrder::Take => Order::Take(read_slots(body)?),
         RawOrder::Acked => Order::Acked(read_slots(body)?),
         RawOrder::Offer => Order::Offer(read_slots(body)?),
-        RawOrder::Report { number } => Order::Report {
+        RawOrder::Backfill { number } => Order::Backfill {
             number,
             series: read_batch(body)?,
         },
@@ -126,7 +126,7 @@ enum RawDelivery {
     Batch,
     ReplicaComplete,
     Final,
-    Reported { number: u64 },
+    Backfilled { number: u64 },
 }
 
 /// Appends a delivery to a body. Discard the body after an error.
@@ -149,7 +149,9 @@ pub fn put_delivery(body: &mut Vec<u8>, delivery: &Delivery) -> Result<(), Codec
             codec::put(body, &RawDelivery::Final)?;
             put_slots(body, slots)?;
         }
-        Delivery::Reported(number) => codec::put(body, &RawDelivery::Reported { number: *number })?,
+        Delivery::Backfilled(number) => {
+            codec::put(body, &RawDelivery::Backfilled { number: *number })?;
+        }
     }
     codec::fits(body.len().saturating_sub(start))
 }
@@ -164,7 +166,7 @@ pub fn read_delivery(mut body: &[u8]) -> Result<Delivery, CodecError> {
         RawDelivery::Batch => Delivery::Batch(read_batch(body)?),
         RawDelivery::ReplicaComplete => Delivery::ReplicaComplete(read_slots(body)?),
         RawDelivery::Final => Delivery::Final(read_slots(body)?),
-        RawDelivery::Reported { number } => Delivery::Reported(number),
+        RawDelivery::Backfilled { number } => Delivery::Backfilled(number),
     };
     codec::end(body)?;
     Ok(delivery)

@@ -16,7 +16,7 @@ const DASHBOARD: &str = include_str!("../../../deploy/grafana/tollgate.json");
 fn monitoring_shows_the_cluster_and_its_traffic() {
     let cluster = cluster_with_traffic(Dev::start);
     let mut node = cluster.node(0);
-    assert_traffic_report(&mut node);
+    assert_traffic_snapshot(&mut node);
     top_shows_it(&cluster);
     dashboard_knows_its_metrics(&mut node);
 }
@@ -44,7 +44,7 @@ pub(crate) fn cluster_with_traffic(start: fn(&DevOptions<'_>) -> Dev) -> Dev {
     cluster
 }
 
-fn assert_traffic_report(node: &mut Node) {
+fn assert_traffic_snapshot(node: &mut Node) {
     let traffic = node.get("/v1/traffic").unwrap().body;
     let key = |key: &str, checks: u64, refused: u64| {
         json!({"policy": "default", "limit": "per-ip", "key": format!("ip={key}"),

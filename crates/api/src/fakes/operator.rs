@@ -18,7 +18,7 @@ use futures_util::future::BoxFuture;
 use serde_json::Value;
 use tollgate_cluster::{
     ForgetError, Switch,
-    report::{LimitReport, PersistenceReport, StatusReport},
+    snapshot::{LimitSnapshot, PersistenceSnapshot, StatusSnapshot},
 };
 use tollgate_limit::{
     Attributes, HashKey, KeyHash, Limit, Nanos, NodeId, Outcome, Override, OverrideChange,
@@ -28,13 +28,13 @@ use tollgate_limit::{
 use super::{
     REFUSED, node,
     overrides::{block, compile, index},
-    reports, spec,
-    traffic::{report, report_with_period},
+    snapshots, spec,
+    traffic::{snapshot, snapshot_with_period},
 };
 use crate::operator::{
     ClusterEvents, ClusterRefusals, ClusterView, ClusterWarnings, CounterError, CounterQuery,
     CounterView, IdentifiedCounter, MemberTraffic, Metrics, Operator, Readiness, ReloadMetrics,
-    Switches, TenantReports, TrafficView,
+    Switches, TenantSnapshots, TrafficView,
 };
 use crate::tap::{TapQuery, TappedChecks};
 
@@ -42,7 +42,7 @@ pub(crate) struct FakeOperator {
     pub(crate) readiness: Mutex<Readiness>,
     /// Counters that were reset.
     pub(crate) resets: Mutex<Vec<CounterQuery>>,
-    pub(crate) persistence: Mutex<Option<PersistenceReport>>,
+    pub(crate) persistence: Mutex<Option<PersistenceSnapshot>>,
     pub(crate) reach_warning: OnceLock<&'static str>,
     pub(crate) switches: Mutex<Switches>,
     /// If set, `metrics` blocks until the sender is dropped.
@@ -64,11 +64,11 @@ impl FakeOperator {
         }
     }
 
-    fn status(&self) -> StatusReport {
-        StatusReport {
+    fn status(&self) -> StatusSnapshot {
+        StatusSnapshot {
             switches: *self.switches.lock().unwrap(),
             persistence: self.persistence(),
-            ..reports::status()
+            ..snapshots::status()
         }
     }
 
@@ -81,7 +81,7 @@ impl FakeOperator {
 }
 
 impl Operator for FakeOperator {
-    fn persistence(&self) -> Option<PersistenceReport> {
+    fn persistence(&self) -> Option<PersistenceSnapshot> {
         self.persistence.lock().unwrap().clone()
     }
 
@@ -99,8 +99,8 @@ impl Operator for FakeOperator {
     fn traffic(&self) -> TrafficView {
         TrafficView {
             this: node("n1"),
-            limits: vec![reports::limit()],
-            hot: reports::hot_keys(),
+            limits: vec![snapshots::limit()],
+            hot: snapshots::hot_keys(),
         }
     }
 
@@ -142,12 +142,12 @@ impl Operator for FakeOperator {
         self.gathered.fetch_add(1, Ordering::Relaxed);
         self.pass_metrics_gate();
         let unused = Tally::default();
-        let mut odd = LimitReport::new("we\"ird\\pol\nicy", "per-key", &unused);
+        let mut odd = LimitSnapshot::new("we\"ird\\pol\nicy", "per-key", &unused);
         odd.skipped = 3;
         Metrics {
             status: self.status(),
-            node: reports::numbers(),
-            limits: vec![odd, LimitReport::new("", "inline", &unused)],
+            node: snapshots::numbers(),
+            limits: vec![odd, LimitSnapshot::new("", "inline", &unused)],
             policies: ReloadMetrics {
                 reloads: 18,
                 failures: 19,
@@ -171,8 +171,8 @@ impl Operator for FakeOperator {
 
     fn cluster_traffic(&self, _step_ms: u32, _lag_ms: u32) -> BoxFuture<'_, Vec<MemberTraffic>> {
         Box::pin(ready(vec![
-            (node("n1"), Ok(report_with_period())),
-            (node("n2"), Ok(report(5_000))),
+            (node("n1"), Ok(snapshot_with_period())),
+            (node("n2"), Ok(snapshot(5_000))),
             (node("n3"), Err("unreachable".to_owned())),
         ]))
     }
@@ -214,8 +214,8 @@ impl Operator for FakeOperator {
         Box::pin(ready(Ok(())))
     }
 
-    fn cluster_tenants(&self) -> BoxFuture<'_, TenantReports> {
-        Box::pin(async { TenantReports::default() })
+    fn cluster_tenants(&self) -> BoxFuture<'_, TenantSnapshots> {
+        Box::pin(async { TenantSnapshots::default() })
     }
 
     fn cluster_warnings(&self) -> BoxFuture<'_, ClusterWarnings> {

@@ -6,15 +6,15 @@ use prometheus_client::{
     encoding::{DescriptorEncoder, NoLabelSet},
     metrics::MetricType,
 };
-use tollgate_cluster::report::{
-    LATENCY_BOUNDS_MICROS, LinkReport, OverridesReport, ReplicaReport, StatusReport,
+use tollgate_cluster::snapshot::{
+    LATENCY_BOUNDS_MICROS, LinkSnapshot, OverridesSnapshot, ReplicaSnapshot, StatusSnapshot,
 };
 
 use super::Family;
 use crate::operator::{EventMetrics, Metrics, WarningKind};
 
 /// A per-peer counter's name, help text and accessor.
-type PeerCounter = (&'static str, &'static str, fn(&LinkReport) -> u64);
+type PeerCounter = (&'static str, &'static str, fn(&LinkSnapshot) -> u64);
 const PEER_COUNTERS: [PeerCounter; 4] = [
     (
         "tollgate_peer_forwarded",
@@ -105,7 +105,10 @@ pub(super) fn encode_replication(
     Family::gauge(encoder, name, help)?.value(&[], metrics.node.cached_refusals as u64)
 }
 
-fn encode_transfers(replicas: &ReplicaReport, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+fn encode_transfers(
+    replicas: &ReplicaSnapshot,
+    encoder: &mut DescriptorEncoder<'_>,
+) -> fmt::Result {
     let name = "tollgate_cluster_moving_slots";
     let help = "Slots being rebalanced, by `direction` (`in` or `out`); stays above 0 if nodes \
         cannot reach each other";
@@ -143,10 +146,10 @@ fn encode_transfers(replicas: &ReplicaReport, encoder: &mut DescriptorEncoder<'_
     }
     let name = "tollgate_replica_owed_slots";
     let help = "Slots with local counts that the owner has not acknowledged";
-    Family::gauge(encoder, name, help)?.value(&[], replicas.unreported_slots as u64)
+    Family::gauge(encoder, name, help)?.value(&[], replicas.owed_slots as u64)
 }
 
-fn encode_followers(status: &StatusReport, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+fn encode_followers(status: &StatusSnapshot, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let followers = || {
         status
             .links()
@@ -172,7 +175,7 @@ fn encode_followers(status: &StatusReport, encoder: &mut DescriptorEncoder<'_>) 
 }
 
 pub(super) fn encode_peers(
-    status: &StatusReport,
+    status: &StatusSnapshot,
     encoder: &mut DescriptorEncoder<'_>,
 ) -> fmt::Result {
     let help = "1 if the circuit breaker is open, by `peer`";
@@ -192,7 +195,7 @@ pub(super) fn encode_peers(
 
 /// Writes the latencies of all links as one histogram.
 pub(super) fn encode_forwarding(
-    status: &StatusReport,
+    status: &StatusSnapshot,
     encoder: &mut DescriptorEncoder<'_>,
 ) -> fmt::Result {
     let readings = || status.links().map(|(_, link)| &link.latencies);
@@ -217,7 +220,7 @@ fn seconds(nanos: u64) -> f64 {
 }
 
 pub(super) fn encode_connectivity(
-    status: &StatusReport,
+    status: &StatusSnapshot,
     encoder: &mut DescriptorEncoder<'_>,
 ) -> fmt::Result {
     let help = "1 while this node cannot reach a majority";
@@ -254,13 +257,13 @@ pub(super) fn encode_connectivity(
 }
 
 pub(super) fn encode_persistence(
-    status: &StatusReport,
+    status: &StatusSnapshot,
     encoder: &mut DescriptorEncoder<'_>,
 ) -> fmt::Result {
-    let Some(report) = &status.persistence else {
+    let Some(snapshot) = &status.persistence else {
         return Ok(());
     };
-    if let Some(age) = report.last_write_age {
+    if let Some(age) = snapshot.last_write_age {
         let help = "Time since the last successful write; grows while nothing changes";
         Family::gauge(encoder, "tollgate_persistence_last_write_age_seconds", help)?
             .float(&[], age.as_secs_f64())?;
@@ -269,54 +272,54 @@ pub(super) fn encode_persistence(
         (
             "tollgate_persistence_failing",
             "1 while changes are not being saved",
-            u64::from(report.error.is_some()),
+            u64::from(snapshot.error.is_some()),
         ),
         (
             "tollgate_persistence_incomplete",
             "1 while the cluster may lack saved counters",
-            report.incomplete.into(),
+            snapshot.incomplete.into(),
         ),
         (
             "tollgate_persistence_damaged",
             "1 if a damaged state file was set aside at startup",
-            u64::from(report.damaged || status.overrides.damaged_file.is_some()),
+            u64::from(snapshot.damaged || status.overrides.damaged_file.is_some()),
         ),
         (
             "tollgate_persistence_disk_bytes",
             "Size of the state files in use",
-            report.bytes,
+            snapshot.bytes,
         ),
     ] {
         Family::gauge(encoder, name, help)?.value(&[], value)?;
     }
     let help = "Writes that failed, or stalled for 5 s";
-    Family::counter(encoder, "tollgate_persistence_failures", help)?.value(&[], report.failures)
+    Family::counter(encoder, "tollgate_persistence_failures", help)?.value(&[], snapshot.failures)
 }
 
 pub(super) fn encode_overrides(
-    report: &OverridesReport,
+    snapshot: &OverridesSnapshot,
     encoder: &mut DescriptorEncoder<'_>,
 ) -> fmt::Result {
     for (name, help, value) in [
         (
             "tollgate_overrides_entries",
             "Overrides and blocks",
-            report.overrides,
+            snapshot.overrides,
         ),
         (
             "tollgate_overrides_inactive",
             "Overrides and blocks that do not fit this node's policies",
-            report.inactive,
+            snapshot.inactive,
         ),
         (
             "tollgate_overrides_tombstones",
             "Removed and expired overrides that the node remembers",
-            report.tombstones,
+            snapshot.tombstones,
         ),
         (
             "tollgate_overrides_save_failing",
             "1 while overrides and switches are not being saved",
-            report.save_error.is_some().into(),
+            snapshot.save_error.is_some().into(),
         ),
     ] {
         Family::gauge(encoder, name, help)?.value(&[], value as u64)?;

@@ -1,11 +1,11 @@
-//! Adds the members' traffic reports up into the body of `GET /v1/cluster/traffic`.
+//! Adds the members' traffic snapshots up into the body of `GET /v1/cluster/traffic`.
 
 mod shadow;
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use serde::{Deserialize, Serialize};
-use tollgate_wire::peer::{CheckCounts, KeyCounts, TrafficReport};
+use tollgate_wire::peer::{CheckCounts, KeyCounts, TrafficSnapshot};
 use utoipa::ToSchema;
 
 pub use self::shadow::{EnforcedBody, WouldRefuseBody};
@@ -179,27 +179,27 @@ impl ClusterTrafficBody {
     /// Sums reports that were requested at `now_ms`, with steps that end on multiples of `step_ms`.
     pub(crate) fn new(gathered: &[MemberTraffic], now_ms: u64, step_ms: u64) -> Self {
         let mut unseparated = Vec::new();
-        let (mut members, mut missing, mut reports) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut members, mut missing, mut snapshots) = (Vec::new(), Vec::new(), Vec::new());
         let mut checks = Sums::default();
-        for (node, report) in gathered {
+        for (node, snapshot) in gathered {
             let id = node.as_str();
-            match report {
-                Ok(report) => {
-                    let steps = report.history.iter();
+            match snapshot {
+                Ok(snapshot) => {
+                    let steps = snapshot.history.iter();
                     let total = steps.fold(CheckCounts::default(), |sum, it| {
                         sum.zip(*it, u64::saturating_add)
                     });
                     let mut own = Sums::default();
-                    own.add(report.recent, report.recent_ms, total);
-                    checks.add(report.recent, report.recent_ms, total);
+                    own.add(snapshot.recent, snapshot.recent_ms, total);
+                    checks.add(snapshot.recent, snapshot.recent_ms, total);
                     members.push(MemberTrafficBody {
                         id: id.to_owned(),
-                        uptime_ms: report.uptime_ms,
+                        uptime_ms: snapshot.uptime_ms,
                         per_second: own.per_second,
                         total: own.total,
                     });
-                    unseparated.extend(report.shadow.is_none().then(|| id.to_owned()));
-                    reports.push(report);
+                    unseparated.extend(snapshot.shadow.is_none().then(|| id.to_owned()));
+                    snapshots.push(snapshot);
                 }
                 Err(reason) => missing.push(MissingMemberBody {
                     id: id.to_owned(),
@@ -207,7 +207,7 @@ impl ClusterTrafficBody {
                 }),
             }
         }
-        let mut most_refused = keys(&reports);
+        let mut most_refused = keys(&snapshots);
         most_refused.retain(|it| it.refused_per_second > 0.0);
         most_refused.sort_by(|a, b| b.refused_per_second.total_cmp(&a.refused_per_second));
         most_refused.truncate(MAX_KEYS);
@@ -220,18 +220,18 @@ impl ClusterTrafficBody {
             history: HistoryBody {
                 end_ms: now_ms - now_ms % step_ms,
                 step_ms,
-                admitted: series(&reports, |it| it.admitted),
-                refused: series(&reports, |it| it.refused),
+                admitted: series(&snapshots, |it| it.admitted),
+                refused: series(&snapshots, |it| it.refused),
             },
-            limits: limits(&reports),
-            hottest: hottest(&reports),
+            limits: limits(&snapshots),
+            hottest: hottest(&snapshots),
             most_refused,
-            refused_keys: refused_keys(&reports),
-            skipped: skipped(&reports),
-            local: local(&reports),
+            refused_keys: refused_keys(&snapshots),
+            skipped: skipped(&snapshots),
+            local: local(&snapshots),
             partial: Vec::new(),
-            would_refuse: WouldRefuseBody::new(&reports, unseparated),
-            enforced: EnforcedBody::new(&reports),
+            would_refuse: WouldRefuseBody::new(&snapshots, unseparated),
+            enforced: EnforcedBody::new(&snapshots),
         }
     }
 }
@@ -254,22 +254,22 @@ impl Sums {
     }
 }
 
-fn series(reports: &[&TrafficReport], count: fn(&CheckCounts) -> u64) -> Vec<u64> {
-    let mut sums: Vec<u64> = (0..TrafficReport::STEPS).map(|_| 0).collect();
-    for report in reports {
-        for (sum, step) in sums.iter_mut().zip(&report.history) {
+fn series(snapshots: &[&TrafficSnapshot], count: fn(&CheckCounts) -> u64) -> Vec<u64> {
+    let mut sums: Vec<u64> = (0..TrafficSnapshot::STEPS).map(|_| 0).collect();
+    for snapshot in snapshots {
+        for (sum, step) in sums.iter_mut().zip(&snapshot.history) {
             *sum = sum.saturating_add(count(step));
         }
     }
     sums
 }
 
-fn limits(reports: &[&TrafficReport]) -> Vec<LimitTrafficBody> {
+fn limits(snapshots: &[&TrafficSnapshot]) -> Vec<LimitTrafficBody> {
     let mut sums = BTreeMap::<(&str, &str), Sums>::new();
-    for report in reports {
-        for limit in &report.limits {
+    for snapshot in snapshots {
+        for limit in &snapshot.limits {
             let sum = sums.entry((&limit.policy, &limit.name)).or_default();
-            sum.add(limit.recent, report.recent_ms, limit.total);
+            sum.add(limit.recent, snapshot.recent_ms, limit.total);
         }
     }
     let limits = sums
@@ -285,30 +285,33 @@ fn limits(reports: &[&TrafficReport]) -> Vec<LimitTrafficBody> {
     limits
 }
 
-fn hottest(reports: &[&TrafficReport]) -> Vec<KeyTrafficBody> {
-    let mut keys = keys(reports);
+fn hottest(snapshots: &[&TrafficSnapshot]) -> Vec<KeyTrafficBody> {
+    let mut keys = keys(snapshots);
     keys.sort_by(|a, b| b.checks_per_second.total_cmp(&a.checks_per_second));
     keys.truncate(MAX_KEYS);
     keys
 }
 
-fn keys(reports: &[&TrafficReport]) -> Vec<KeyTrafficBody> {
+fn keys(snapshots: &[&TrafficSnapshot]) -> Vec<KeyTrafficBody> {
     let mut sums = BTreeMap::new();
-    for report in reports {
-        for key in &report.keys {
+    for snapshot in snapshots {
+        for key in &snapshot.keys {
             let sum = sums
                 .entry(identity(key))
                 .or_insert_with(|| KeyTrafficBody::new(key));
-            sum.checks_per_second += rate(key.checks, report.keys_ms);
-            sum.refused_per_second += rate(key.refused, report.keys_ms);
+            sum.checks_per_second += rate(key.checks, snapshot.keys_ms);
+            sum.refused_per_second += rate(key.refused, snapshot.keys_ms);
         }
     }
     sums.into_values().collect()
 }
 
-fn refused_keys(reports: &[&TrafficReport]) -> Vec<RefusedKeyBody> {
+fn refused_keys(snapshots: &[&TrafficSnapshot]) -> Vec<RefusedKeyBody> {
     let mut sums = BTreeMap::new();
-    for refused in reports.iter().flat_map(|report| &report.period.refused) {
+    for refused in snapshots
+        .iter()
+        .flat_map(|snapshot| &snapshot.period.refused)
+    {
         let seen_with = to_map(&refused.seen_with);
         let sum = sums.entry(identity(&refused.key));
         let sum = sum.or_insert_with(|| RefusedKeyBody {
@@ -326,17 +329,17 @@ fn refused_keys(reports: &[&TrafficReport]) -> Vec<RefusedKeyBody> {
     keys
 }
 
-fn skipped(reports: &[&TrafficReport]) -> Vec<SkippedChecksBody> {
+fn skipped(snapshots: &[&TrafficSnapshot]) -> Vec<SkippedChecksBody> {
     let (mut skipped, mut decided) = (BTreeMap::new(), BTreeMap::new());
     let add = |sum: &mut u64, checks: u64| *sum = sum.saturating_add(checks);
-    for report in reports {
-        for it in &report.period.skipped {
+    for snapshot in snapshots {
+        for it in &snapshot.period.skipped {
             add(
                 skipped.entry((&it.policy, &it.name)).or_default(),
                 it.checks,
             );
         }
-        for it in &report.limits {
+        for it in &snapshot.limits {
             let checks = it.total.admitted.saturating_add(it.total.refused);
             add(decided.entry((&it.policy, &it.name)).or_default(), checks);
         }
@@ -355,16 +358,16 @@ fn skipped(reports: &[&TrafficReport]) -> Vec<SkippedChecksBody> {
     bodies.collect()
 }
 
-fn local(reports: &[&TrafficReport]) -> Vec<LocalChecksBody> {
+fn local(snapshots: &[&TrafficSnapshot]) -> Vec<LocalChecksBody> {
     let mut sums: BTreeMap<_, (u64, u64)> = BTreeMap::new();
-    for report in reports {
-        let remote: BTreeMap<_, _> = report
+    for snapshot in snapshots {
+        let remote: BTreeMap<_, _> = snapshot
             .period
             .remote
             .iter()
             .map(|it| ((&it.policy, &it.name), it.checks))
             .collect();
-        for it in report.limits.iter().filter(|it| !it.policy.is_empty()) {
+        for it in snapshot.limits.iter().filter(|it| !it.policy.is_empty()) {
             let limit = (&it.policy, &it.name);
             let decided = it.total.admitted.saturating_add(it.total.refused);
             let (local, all) = sums.entry(limit).or_default();
@@ -384,7 +387,7 @@ fn local(reports: &[&TrafficReport]) -> Vec<LocalChecksBody> {
     bodies.collect()
 }
 
-/// What the reports of one key have in common on all members.
+/// What the snapshots of one key have in common on all members.
 fn identity(key: &KeyCounts) -> impl Ord {
     (
         &key.policy,

@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
-use tollgate_cluster::report::{HotKey, LimitReport, MemberReport, PersistenceReport};
+use tollgate_cluster::snapshot::{HotKey, LimitSnapshot, MemberSnapshot, PersistenceSnapshot};
 use tollgate_limit::{DecidedBy, NodeId};
 use tollgate_wire::identity::Phase;
 use utoipa::ToSchema;
@@ -146,14 +146,14 @@ pub struct PersistenceBody {
 }
 
 impl PersistenceBody {
-    fn new(report: &PersistenceReport) -> Self {
+    fn new(snapshot: &PersistenceSnapshot) -> Self {
         Self {
-            last_write_age_ms: report
+            last_write_age_ms: snapshot
                 .last_write_age
                 .map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
-            error: report.error.clone(),
-            disk_bytes: report.bytes,
-            incomplete: report.incomplete,
+            error: snapshot.error.clone(),
+            disk_bytes: snapshot.bytes,
+            incomplete: snapshot.incomplete,
         }
     }
 }
@@ -199,8 +199,8 @@ pub struct MemberBody {
 }
 
 impl MemberBody {
-    fn new(member: &MemberReport) -> Self {
-        let MemberReport { identity, link, .. } = member;
+    fn new(member: &MemberSnapshot) -> Self {
+        let MemberSnapshot { identity, link, .. } = member;
         Self {
             id: identity.node.to_string(),
             boot: hex(identity.boot.0),
@@ -319,8 +319,8 @@ struct LimitBody<'a> {
     by_fallback: u64,
 }
 
-impl<'a> From<&'a LimitReport> for LimitBody<'a> {
-    fn from(limit: &'a LimitReport) -> Self {
+impl<'a> From<&'a LimitSnapshot> for LimitBody<'a> {
+    fn from(limit: &'a LimitSnapshot) -> Self {
         let decisions = limit.decisions();
         Self {
             policy: &limit.policy,
@@ -367,19 +367,19 @@ fn hex(number: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tollgate_cluster::report::{HotReport, LimitReport};
+    use tollgate_cluster::snapshot::{HotSnapshot, LimitSnapshot};
     use tollgate_limit::{NodeId, Tally};
 
     use super::{TrafficBody, TrafficView};
 
     #[test]
     fn limits_are_sorted_by_name_with_inline_limits_last() {
-        let limit = |(policy, limit)| LimitReport::new(policy, limit, &Tally::default());
+        let limit = |(policy, limit)| LimitSnapshot::new(policy, limit, &Tally::default());
         let limits = [("", "inline"), ("web", "a"), ("api", "b"), ("api", "a")];
         let view = TrafficView {
             this: NodeId::new("n1").unwrap(),
             limits: limits.map(limit).into(),
-            hot: HotReport::default(),
+            hot: HotSnapshot::default(),
         };
         let listed = TrafficBody::new(&view, Vec::new()).limits;
         let listed: Vec<_> = listed.iter().map(|it| (it.policy, it.name)).collect();

@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use tollgate_cluster::report::{LimitReport, NodeReport, StatusReport};
+use tollgate_cluster::snapshot::{LimitSnapshot, NodeSnapshot, StatusSnapshot};
 use tollgate_store::LimitMemory;
 use utoipa::ToSchema;
 
 use super::EventMetrics;
 
-/// The node's reports, and the numbers of the parts around it.
+/// The node's snapshots, and the numbers of the parts around it.
 #[derive(Debug, Default)]
 pub struct Metrics {
-    pub status: StatusReport,
-    pub node: NodeReport,
-    pub limits: Vec<LimitReport>,
+    pub status: StatusSnapshot,
+    pub node: NodeSnapshot,
+    pub limits: Vec<LimitSnapshot>,
     /// By policy and limit.
     pub limit_memory: BTreeMap<(String, String), LimitMemory>,
     pub policies: ReloadMetrics,

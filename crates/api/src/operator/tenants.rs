@@ -4,13 +4,13 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use serde::{Deserialize, Serialize};
 use tollgate_limit::{KeyHash, SharedBucket, Tenant, TenantShare};
-use tollgate_wire::peer::sharing::{TenantName, TenantReport};
+use tollgate_wire::peer::sharing::{TenantName, TenantSnapshot};
 use utoipa::ToSchema;
 
 /// What the members know of tenants.
 #[derive(Clone, Debug, Default)]
-pub struct TenantReports {
-    pub reports: Vec<TenantReport>,
+pub struct TenantSnapshots {
+    pub snapshots: Vec<TenantSnapshot>,
     /// The members that have not reported, each with the reason.
     pub missing: BTreeMap<String, String>,
 }
@@ -56,37 +56,41 @@ pub struct TenantBody {
     pub refused: u64,
 }
 
-impl TenantReports {
+impl TenantSnapshots {
     /// Whether a member has lately seen this tenant check the bucket.
     pub(super) fn has_seen(&self, key: KeyHash, tenant: Tenant) -> bool {
-        let mut names = self.reports.iter().flat_map(|report| &report.names);
+        let mut names = self.snapshots.iter().flat_map(|snapshot| &snapshot.names);
         names.any(|name| name.key == key && name.tenant.id == tenant.id)
     }
 }
 
 impl TenantsBody {
     /// Lists the buckets whose policy `is_visible`.
-    pub(crate) fn new(gathered: TenantReports, is_visible: impl Fn(&str) -> bool) -> Self {
+    pub(crate) fn new(gathered: TenantSnapshots, is_visible: impl Fn(&str) -> bool) -> Self {
         let mut names = BTreeMap::<_, BTreeMap<_, _>>::new();
         let mut shares = BTreeMap::new();
-        for report in &gathered.reports {
-            for name in report.names.iter().filter(|name| is_visible(&name.policy)) {
+        for snapshot in &gathered.snapshots {
+            for name in snapshot
+                .names
+                .iter()
+                .filter(|name| is_visible(&name.policy))
+            {
                 names
                     .entry(name.key)
                     .or_default()
                     .insert(name.tenant.id, name);
             }
-            let by_bucket = report.shares.chunk_by(|one, other| one.key == other.key);
+            let by_bucket = snapshot.shares.chunk_by(|one, other| one.key == other.key);
             shares.extend(by_bucket.filter_map(|shares| Some((shares.first()?.key, shares))));
         }
         let mut refusals = BTreeMap::<_, u64>::new();
         let mut states = BTreeMap::new();
-        for report in &gathered.reports {
-            for (part, count) in &report.refusals {
+        for snapshot in &gathered.snapshots {
+            for (part, count) in &snapshot.refusals {
                 let sum = refusals.entry(*part).or_default();
                 *sum = sum.saturating_add(*count);
             }
-            states.extend(report.buckets.iter().map(|bucket| (bucket.key, bucket)));
+            states.extend(snapshot.buckets.iter().map(|bucket| (bucket.key, bucket)));
         }
         let buckets = names.into_iter().filter_map(|(key, names)| {
             let shares = shares.get(&key).copied().unwrap_or_default();
@@ -135,7 +139,7 @@ impl BucketBody {
         let others = names.into_values().map(|name| body(name, name.tenant, 0));
         let mut refused = Vec::from_iter(others.filter(|tenant| tenant.refused > 0));
         refused.sort_by_key(|tenant| Reverse(tenant.refused));
-        tenants.extend(refused.into_iter().take(TenantReport::TENANTS_PER_BUCKET));
+        tenants.extend(refused.into_iter().take(TenantSnapshot::TENANTS_PER_BUCKET));
         (!shares.is_empty() || !tenants.is_empty()).then(|| Self {
             policy: any_name.policy.clone(),
             limit: any_name.limit.clone(),

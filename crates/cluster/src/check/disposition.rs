@@ -55,7 +55,7 @@ pub enum Disposition {
     Hold,
     /// Relay to this node and wait until this instant. Without a response, do [`Disposition::after_relay`].
     Relay(NodeId, Nanos),
-    /// Decide as the standby from the replica, and report the charge to the owner later.
+    /// Decide as the standby from the replica, and backfill the charge to the owner later.
     DecideOnCopy {
         /// Whether the replica may be incomplete.
         degraded: bool,

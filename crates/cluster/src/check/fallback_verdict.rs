@@ -16,7 +16,7 @@ pub const UNDECIDED_RETRY_AFTER: Nanos = Nanos::from_millis(1_000);
 pub enum Substitute {
     /// Decide locally with this rule, under the limit's key.
     Decide(Rule),
-    /// Admit with this verdict, but count the cost under the rule for a later report to the owner. If the rule refuses,
+    /// Admit with this verdict, but count the cost under the rule for a later backfill to the owner. If the rule refuses,
     /// the caller forces the count with a [`Change::Charge`](tollgate_limit::Change::Charge).
     Count(Rule, Verdict),
     /// Return this verdict and charge nothing.

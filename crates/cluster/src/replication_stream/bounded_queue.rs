@@ -37,8 +37,8 @@ pub(super) struct Queue {
 pub(super) enum Item {
     Change(WaitingSeries),
     Handoff(SlotSet),
-    /// Acknowledges the frame with this number, in which the follower reported counts that this node had missed.
-    ReportAck(u64),
+    /// Acknowledges the frame with this number, in which the follower backfilled counts that this node had missed.
+    BackfillAck(u64),
 }
 
 /// Where [`Queue::push_handoff`] has put a handoff.
@@ -81,10 +81,10 @@ impl Queue {
         self.items.push_front(Item::Handoff(slots));
     }
 
-    pub(super) fn push_report_ack(&mut self, number: u64) {
+    pub(super) fn push_backfill_ack(&mut self, number: u64) {
         if self.ack_count < MAX_QUEUED_ACKS {
             self.ack_count = self.ack_count.saturating_add(1);
-            self.items.push_back(Item::ReportAck(number));
+            self.items.push_back(Item::BackfillAck(number));
         }
     }
 
@@ -96,7 +96,7 @@ impl Queue {
                 self.series_bytes = self.series_bytes.saturating_sub(memory_of(&change.series));
             }
             Item::Handoff(_) => self.handoff_count = self.handoff_count.saturating_sub(1),
-            Item::ReportAck(_) => self.ack_count = self.ack_count.saturating_sub(1),
+            Item::BackfillAck(_) => self.ack_count = self.ack_count.saturating_sub(1),
         }
         Some(item)
     }
@@ -121,14 +121,14 @@ impl Queue {
     pub(super) fn oldest_change_at(&self) -> Option<Nanos> {
         self.items.iter().find_map(|item| match item {
             Item::Change(change) => Some(change.since),
-            Item::Handoff(_) | Item::ReportAck(_) => None,
+            Item::Handoff(_) | Item::BackfillAck(_) => None,
         })
     }
 
     fn last_handoff(&mut self) -> Option<&mut SlotSet> {
         self.items.iter_mut().rev().find_map(|item| match item {
             Item::Handoff(slots) => Some(slots),
-            Item::Change(_) | Item::ReportAck(_) => None,
+            Item::Change(_) | Item::BackfillAck(_) => None,
         })
     }
 }

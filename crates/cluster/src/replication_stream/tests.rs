@@ -46,7 +46,7 @@ fn send(sender: &mut ReplicationSender, now: Nanos, from: &Store, to: &Store) ->
                 let taken = merge_series(to, now, &series);
                 assert_eq!(taken.refused, 0);
             }
-            Delivery::ReplicaComplete(_) | Delivery::Final(_) | Delivery::Reported(_) => {
+            Delivery::ReplicaComplete(_) | Delivery::Final(_) | Delivery::Backfilled(_) => {
                 markers.push(delivery);
             }
         }
@@ -156,7 +156,7 @@ fn final_follows_all_counts() {
                     assert_eq!(used(&new_owner, at(410), key_in(1, 3)), 4, "sent to others");
                     seen += 1;
                 }
-                Delivery::ReplicaComplete(_) | Delivery::Reported(_) => {}
+                Delivery::ReplicaComplete(_) | Delivery::Backfilled(_) => {}
             }
         }
         assert_eq!(seen, 1, "sent once");
@@ -283,17 +283,17 @@ fn a_duplicate_series_counts_once() {
 }
 
 #[test]
-fn reports_are_acknowledged_in_order() {
+fn backfills_are_acknowledged_in_order() {
     let owner = store(1);
     let mut sender = ReplicationSender::new();
-    sender.queue_report_ack(7);
+    sender.queue_backfill_ack(7);
     sender.start_handoff(at(0), &owner, &slots([1]));
-    sender.queue_report_ack(8);
+    sender.queue_backfill_ack(8);
     let markers = send(&mut sender, at(0), &owner, &store(2));
     let last = Delivery::Final(slots([1]));
     assert_eq!(
         markers,
-        [Delivery::Reported(7), last, Delivery::Reported(8)]
+        [Delivery::Backfilled(7), last, Delivery::Backfilled(8)]
     );
 }
 

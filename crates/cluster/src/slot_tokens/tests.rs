@@ -129,7 +129,7 @@ const THREE_NODES: [(Scenario, &[Clause]); 8] = [
     ),
     (
         Scenario::of(3, 0).with_failover().with_handoffs(0),
-        &[Clause::UnreportedCountsClaim],
+        &[Clause::OwedCountsClaim],
     ),
     (
         Scenario::of(2, 0).with_rival_caller().with_handoffs(3),

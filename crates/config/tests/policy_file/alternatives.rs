@@ -160,9 +160,9 @@ fn an_attribute_is_reported_as_never_sent_only_if_no_table_can_match() {
     let file = file("match = [{ a = 1 }, { b = 1 }]");
     let limit = &file.policies.policy("default").unwrap().limits()[0];
     assert!(applied(&file, "").is_none());
-    assert_eq!(limit.match_report().never_sent, ["a", "b"]);
+    assert_eq!(limit.match_snapshot().never_sent, ["a", "b"]);
     assert!(applied(&file, "b=2").is_none());
-    assert!(limit.match_report().never_sent.is_empty());
+    assert!(limit.match_snapshot().never_sent.is_empty());
 }
 
 #[test]

@@ -17,7 +17,7 @@ const MAX_VALUE_CHARS: usize = 64;
 
 /// How a limit's conditions and tiers have fared on one node.
 #[derive(Debug)]
-pub struct MatchReport {
+pub struct MatchSnapshot {
     /// The checks since the limit was loaded or its last match was forgotten; `None` if one has matched.
     pub unmatched: Option<u64>,
     /// The attributes of `match` that none of those checks had. Empty if one of several tables can do without them.
@@ -27,7 +27,7 @@ pub struct MatchReport {
     pub unlisted: Option<String>,
 }
 
-impl MatchReport {
+impl MatchSnapshot {
     /// How often to call [`Limit::age_matches`].
     pub const TICK: Nanos = Nanos::from_millis(600_000);
 }
@@ -140,7 +140,7 @@ impl Limit {
         }
     }
 
-    /// Lets one [`MatchReport::TICK`] pass.
+    /// Lets one [`MatchSnapshot::TICK`] pass.
     pub fn age_matches(&self) {
         self.age_duties();
         let recorder = &self.tally().matches;
@@ -158,14 +158,14 @@ impl Limit {
     }
 
     #[must_use]
-    pub fn match_report(&self) -> MatchReport {
+    pub fn match_snapshot(&self) -> MatchSnapshot {
         let recorder = &self.tally().matches;
         let miscased = recorder.miscased.lock().clone();
         let mut never_sent = Vec::from_iter(self.never_sent().map(|(_, name)| name.to_owned()));
         if self.matcher().has_table_without(&never_sent) {
             never_sent.clear();
         }
-        MatchReport {
+        MatchSnapshot {
             unmatched: (recorder.match_ticks.load(Relaxed) == 0)
                 .then(|| recorder.mismatches.load(Relaxed)),
             never_sent,
@@ -192,18 +192,18 @@ mod tests {
         };
         let limit = Limit::new("p", spec, &HashKey::new([1; 16])).unwrap();
         assert!(!limit.matches_check(&attributes(&[("tier", "pro")])));
-        assert!(limit.match_report().never_sent.is_empty());
+        assert!(limit.match_snapshot().never_sent.is_empty());
         assert!(limit.matches_check(&attributes(&[("tier", "free")])));
         limit.record_miscased_tier("plan", "Pro", "pro");
         limit.record_unlisted_tier("plan", &attributes(&[("plan", "team")]));
         for tick in 0..7 {
-            assert_eq!(limit.match_report().unlisted.is_some(), tick < 2);
-            assert_eq!(limit.match_report().unmatched, None);
-            assert_eq!(limit.match_report().miscased.is_some(), tick < 2);
+            assert_eq!(limit.match_snapshot().unlisted.is_some(), tick < 2);
+            assert_eq!(limit.match_snapshot().unmatched, None);
+            assert_eq!(limit.match_snapshot().miscased.is_some(), tick < 2);
             limit.age_matches();
             assert!(!limit.matches_check(&attributes(&[("plan", "free")])));
         }
-        assert_eq!(limit.match_report().unmatched, Some(1));
-        assert_eq!(limit.match_report().never_sent, ["tier"]);
+        assert_eq!(limit.match_snapshot().unmatched, Some(1));
+        assert_eq!(limit.match_snapshot().never_sent, ["tier"]);
     }
 }

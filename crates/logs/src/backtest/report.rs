@@ -25,7 +25,7 @@ use crate::format::{format_time, grouped, per_period, percent, requests};
 
 /// The number of most refused keys that are listed for each limit.
 const SHOWN_KEYS: usize = 10;
-/// The column headings of [`LimitReport::tenant_rows`].
+/// The column headings of [`LimitSnapshot::tenant_rows`].
 const TENANT_HEADINGS: [&str; 6] = [
     "tenant",
     "weight",
@@ -80,14 +80,14 @@ struct PolicyReport {
     faulty: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     fault: Option<String>,
-    limits: Vec<LimitReport>,
+    limits: Vec<LimitSnapshot>,
     /// The concurrency limits, which logs cannot evaluate.
     skipped: Vec<String>,
 }
 
 /// The results of one limit.
 #[derive(Debug, Serialize)]
-struct LimitReport {
+struct LimitSnapshot {
     name: String,
     algorithm: &'static str,
     caveats: Vec<Caveat>,
@@ -194,7 +194,7 @@ impl Report {
             .collect();
         let mut exceeded = Vec::new();
         for policy in &policies {
-            let above = |limit: &&LimitReport| {
+            let above = |limit: &&LimitSnapshot| {
                 max_refused_share.is_some_and(|max| limit.refused_share > max)
             };
             let names = policy.limits.iter().filter(above);
@@ -275,7 +275,7 @@ impl Report {
 
     /// Whether no limit admitted or refused any request.
     pub fn decided_nothing(&self) -> bool {
-        self.limits().all(LimitReport::is_unused)
+        self.limits().all(LimitSnapshot::is_unused)
     }
 
     /// Lists the log's fields, for when a limit did not find its attributes.
@@ -287,11 +287,11 @@ impl Report {
     }
 
     fn has_shadow(&self) -> bool {
-        self.limits().any(LimitReport::is_in_shadow)
+        self.limits().any(LimitSnapshot::is_in_shadow)
     }
 
     /// The limits for a reader: those that refused most come first, and equal ones keep the order of the file.
-    fn ranked_limits(&self) -> Vec<(&PolicyReport, &LimitReport)> {
+    fn ranked_limits(&self) -> Vec<(&PolicyReport, &LimitSnapshot)> {
         let mut limits = Vec::new();
         for policy in &self.policies {
             limits.extend(policy.limits.iter().map(|limit| (policy, limit)));
@@ -300,7 +300,7 @@ impl Report {
         limits
     }
 
-    fn limits(&self) -> impl Iterator<Item = &LimitReport> {
+    fn limits(&self) -> impl Iterator<Item = &LimitSnapshot> {
         self.policies.iter().flat_map(|policy| &policy.limits)
     }
 }
@@ -313,7 +313,7 @@ impl PolicyReport {
             plan.limits().iter().zip(&tally.limits).zip(&tally.coverage)
         {
             match tally {
-                Some(tally) => limits.push(LimitReport::new(limit, tally, coverage)),
+                Some(tally) => limits.push(LimitSnapshot::new(limit, tally, coverage)),
                 None if limit.is_concurrency() => skipped.push(limit.name().to_owned()),
                 None => {}
             }
@@ -337,7 +337,7 @@ impl PolicyReport {
             0 => String::new(),
             count => format!(" It rejects {} as invalid.", requests(count)),
         };
-        if self.limits.iter().all(LimitReport::is_unused) {
+        if self.limits.iter().all(LimitSnapshot::is_unused) {
             return format!("Policy {name} limits no request in the log.{invalid}");
         }
         let total = self.admitted.saturating_add(self.refused);
@@ -345,9 +345,9 @@ impl PolicyReport {
             let percent = percent(share(count, total - count));
             format!("{percent}: {} of {}", grouped(count), requests(total))
         });
-        if self.limits.iter().all(LimitReport::is_in_shadow) {
+        if self.limits.iter().all(LimitSnapshot::is_in_shadow) {
             format!("Policy {name} is in shadow mode, and would refuse {shadow}.{invalid}")
-        } else if self.limits.iter().any(LimitReport::is_in_shadow) {
+        } else if self.limits.iter().any(LimitSnapshot::is_in_shadow) {
             format!(
                 "Policy {name} refuses {enforced}. Its shadow limits would refuse another {shadow}.{invalid}"
             )
@@ -357,7 +357,7 @@ impl PolicyReport {
     }
 }
 
-impl LimitReport {
+impl LimitSnapshot {
     fn is_in_shadow(&self) -> bool {
         self.caveats.contains(&Caveat::InShadow)
     }

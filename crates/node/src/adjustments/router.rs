@@ -2,7 +2,7 @@
 //!
 //! A refund subtracts down to zero, so it is lost if it reaches the owner before its charge. Say
 //! that owner B is unreachable, so standby C decides a check and charges its replica. B learns of
-//! the charge only when C reports it. The refund therefore goes to C, which applies it if it still
+//! the charge only when C backfills it. The refund therefore goes to C, which applies it if it still
 //! has the charge. The same holds for a charge on a fallback counter or on credit, and for one
 //! that an owner made on the other side of a split.
 //!
@@ -41,7 +41,7 @@ use crate::{
 /// How long an adjustment waits for an unresponsive charger, before it goes to the owner instead.
 ///
 /// Gossip normally removes a crashed node sooner. A charger that is still a member after this time
-/// is probably alive, and only cut off from this node. It should therefore have reported its
+/// is probably alive, and only cut off from this node. It should therefore have backfilled its
 /// charges to the owner.
 const CHARGER_TIMEOUT: Nanos = Nanos::from_millis(8_000);
 /// All members learn within this time that another has joined or vanished.
@@ -277,7 +277,7 @@ impl AdjustmentRouter {
             Stop::Owner => return Step::SendToOwner,
             Stop::Standby(boot) | Stop::Store(boot) if boot == local.boot => {
                 let is_standby =
-                    !local.slot_states.holds(slot) && local.unreported.has_replica_charges(slot);
+                    !local.slot_states.holds(slot) && local.owed.has_replica_charges(slot);
                 return if is_standby {
                     Step::AdjustReplica
                 } else {
@@ -303,7 +303,7 @@ impl AdjustmentRouter {
             _ if can_take && link.is_responsive(now) => Step::SendToCharger(link),
             Stop::Credit(_) if !can_take => Step::SendToOwner,
             Stop::Fallback(_) if is_overdue => Step::GiveUp(FALLBACK_UNREACHABLE),
-            // An owner that is cut off from the charger cannot have its report, so it keeps
+            // An owner that is cut off from the charger cannot have its backfill, so it keeps
             // waiting.
             _ if is_overdue && matches!(local.target(routes, slot), Target::Peer(_)) => {
                 Step::SendToOwner
@@ -404,12 +404,10 @@ impl AdjustmentRouter {
             return None;
         }
         let rest = self.fallback_counters.adjust(now, envelope.adjustment());
-        // The check's own charge may have been reported already, so a further one needs another
-        // report.
+        // The check's own charge may have been backfilled already, so a further one needs another
+        // backfill.
         if envelope.adjustment().change == Change::Charge {
-            self.local
-                .unreported
-                .record_fallback_charge(envelope.slot());
+            self.local.owed.record_fallback_charge(envelope.slot());
         }
         rest.map(|rest| AdjustmentEnvelope::new(rest, envelope.expires, Some(FALLBACK_BOOT)))
     }
@@ -426,14 +424,14 @@ impl AdjustmentRouter {
     }
 
     /// Whether the counts to remove may still be on their way to the owner, from a disk or in this
-    /// node's report.
+    /// node's backfill.
     fn would_overtake_counts(&self, envelope: &AdjustmentEnvelope) -> bool {
         let Adjustment { request, change } = envelope.adjustment();
         let awaits_restore = matches!(change, Change::Refund | Change::Reset)
             && self.local.degradation.awaits_saved_counts(&request.rule);
-        let follows_report = envelope.boot == Some(FALLBACK_BOOT) && change != Change::Failure;
-        let unreported = &self.local.unreported;
-        awaits_restore || (follows_report && unreported.reports().is_unreported(request.key.slot()))
+        let follows_backfill = envelope.boot == Some(FALLBACK_BOOT) && change != Change::Failure;
+        let owed = &self.local.owed;
+        awaits_restore || (follows_backfill && owed.backfills().is_owed(request.key.slot()))
     }
 }
 

@@ -24,8 +24,8 @@ use crate::degraded_responses::Degradation;
 /// How long after a member's failure or return a refund waits for its units, unless its charge is
 /// older or a member is still absent.
 const SHORT_REFUND_WAIT: Nanos = Nanos::from_millis(30_000);
-/// The time in which peers report what they have counted during a pause of this node.
-const REPORT_WAIT: Nanos = Nanos::from_millis(3_000);
+/// The time in which peers backfill what they have counted during a pause of this node.
+const BACKFILL_WAIT: Nanos = Nanos::from_millis(3_000);
 /// A node notices within this time that it has lost the majority.
 const MINORITY_KNOWN_AFTER: Nanos = Nanos::from_millis(10_000);
 /// Every waiting refund is tried again within this time.
@@ -71,7 +71,7 @@ impl Outages {
             }
         };
         since(&self.last_failure_at, now) < longest_wait
-            || since(&self.last_pause_at, now) < REPORT_WAIT
+            || since(&self.last_pause_at, now) < BACKFILL_WAIT
     }
 
     /// Whether the longest wait has just ended, although a member is still absent.

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use tollgate_cluster::{Failure, SlotState, report::TimeoutAdvice};
+use tollgate_cluster::{Failure, SlotState, snapshot::TimeoutAdvice};
 use tollgate_limit::{LimitCheck, Nanos};
 use tollgate_wire::peer::Route;
 

@@ -63,7 +63,7 @@ pub(super) fn decide(
             counters.start_from(now, limit_check, known.used, now, members);
         }
     }
-    // A peek or a refusal also starts a counter, which no report removes. So a later answer must replace it.
+    // A peek or a refusal also starts a counter, which no backfill removes. So a later answer must replace it.
     for limit_check in selected
         .iter()
         .filter(|it| it.limit.fallback() == Fallback::LocalFull)
@@ -74,7 +74,7 @@ pub(super) fn decide(
     }
     let decided = counters.decide(now, &selected, check.params_for(limits).mode, members);
     if decided.is_charged {
-        schedule_reports(context, &selected);
+        schedule_backfills(context, &selected);
     }
     for limit_check in &selected {
         let cause = match lacks_majority(local, limit_check) {
@@ -94,12 +94,12 @@ pub(super) fn decide(
 }
 
 /// Notes that the owners of these limits must later be sent the charges.
-fn schedule_reports(context: &CheckContext, limits: &[&LimitCheck]) {
-    let unreported = &context.local.unreported;
+fn schedule_backfills(context: &CheckContext, limits: &[&LimitCheck]) {
+    let owed = &context.local.owed;
     for limit_check in limits {
         match lacks_majority(&context.local, limit_check) {
-            true => unreported.record_minority_charge(limit_check.key.slot()),
-            false => unreported.record_fallback_charge(limit_check.key.slot()),
+            true => owed.record_minority_charge(limit_check.key.slot()),
+            false => owed.record_fallback_charge(limit_check.key.slot()),
         }
     }
 }

@@ -66,9 +66,9 @@ fn roll_back_in_store(context: &CheckContext, now: Nanos, age: Nanos, charge: &C
     let (local, slot) = (&context.local, charge.key.slot());
     let Adjustment { request, change } = Adjustment::rollback_of(charge, age);
     local.store.adjust(now, &request, change);
-    // A charge on the replica may already have been reported to the owner, which then needs the rollback too.
+    // A charge on the replica may already have been backfilled to the owner, which then needs the rollback too.
     if !local.slot_states.holds(slot) {
-        local.unreported.record_replica_rollback(slot);
+        local.owed.record_replica_rollback(slot);
     }
     local.activity.mark_counter_changed();
 }

@@ -40,7 +40,7 @@ use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::Identity;
 
 pub(super) use self::rounds::{RoundIo, Urgency};
-pub(crate) use self::seed_warnings::{DiscoveryReport, list};
+pub(crate) use self::seed_warnings::{DiscoverySnapshot, list};
 use self::{
     dns_delisting::SeedAddresses,
     dns_ttl_wait::DnsWait,
@@ -207,7 +207,7 @@ impl Discovery {
     }
 
     /// Draws the conclusions from a finished round, and returns the state of discovery for the operator.
-    pub(super) fn finish_round(&mut self, now: Nanos, known: &KnownMembers) -> DiscoveryReport {
+    pub(super) fn finish_round(&mut self, now: Nanos, known: &KnownMembers) -> DiscoverySnapshot {
         if let Some(round) = self.rounds.finish()
             && round.urgency == Urgency::Urgent
         {
@@ -220,7 +220,7 @@ impl Discovery {
             // A dial that finds the duplicate is recorded as a refusal, so the log reports it as one.
             self.log.refused(now, &self.rounds);
         }
-        DiscoveryReport::new(now, &self.rounds, &self.join, known)
+        DiscoverySnapshot::new(now, &self.rounds, &self.join, known)
     }
 
     /// Advances the join by what only a whole round can show: that the duplicate has stopped, that no address refuses

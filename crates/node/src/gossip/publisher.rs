@@ -9,7 +9,7 @@ use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_cluster::{Change, Membership, RemovalReason};
 use tollgate_limit::Nanos;
 
-use super::discovery::DiscoveryReport;
+use super::discovery::DiscoverySnapshot;
 use crate::view::View;
 use crate::watch;
 
@@ -25,7 +25,7 @@ pub(super) struct Published {
     pub(super) current_view: Arc<ArcSwap<View>>,
     /// The same views, for readers that wait for the next one.
     pub(super) view_updates: watch::Receiver<Arc<View>>,
-    pub(super) discovery: Arc<ArcSwap<DiscoveryReport>>,
+    pub(super) discovery: Arc<ArcSwap<DiscoverySnapshot>>,
     /// Why this node can never join the cluster that it has found.
     pub(super) join_failure: watch::Sender<Option<String>>,
 }
@@ -64,7 +64,7 @@ impl Publisher {
         (publisher, published)
     }
 
-    pub(super) fn publish_discovery(&self, discovery: DiscoveryReport) {
+    pub(super) fn publish_discovery(&self, discovery: DiscoverySnapshot) {
         self.published.discovery.store(Arc::new(discovery));
     }
 

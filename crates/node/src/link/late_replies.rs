@@ -1,7 +1,7 @@
 //! Undoes the charge of a reply that came too late to be used.
 //!
 //! Say that node A forwards a check to its owner B, times out, and lets C or a local fallback decide it. If that
-//! decider admits the check, it reports its own charge to B later. If it refuses, nothing may stay charged. Either way,
+//! decider admits the check, it backfills its own charge to B later. If it refuses, nothing may stay charged. Either way,
 //! a charge in B's late reply is one too many, so A sends B a *rollback* for each limit that B has charged.
 //!
 //! The reply can arrive before or after the check finishes. [`LateReplies`] waits for both events, and then returns an

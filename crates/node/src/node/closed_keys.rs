@@ -58,10 +58,10 @@ async fn refresh(node: &Arc<Node>) -> bool {
     .await;
     let now = node.now();
     if list.has_unnamed_tenant(now) {
-        let reports = node.cluster_tenants().await.into_iter();
-        let names = reports
-            .filter_map(|(_, report)| report.ok())
-            .flat_map(|report| report.names);
+        let snapshots = node.cluster_tenants().await.into_iter();
+        let names = snapshots
+            .filter_map(|(_, snapshot)| snapshot.ok())
+            .flat_map(|snapshot| snapshot.names);
         list.name_tenants(&Vec::from_iter(names));
     }
     list.drop_open(now)

@@ -13,9 +13,9 @@ use tollgate_telemetry::{JsonSource, LimitActivity, key_label};
 use tollgate_wire::{
     identity::Identity,
     peer::{
-        Hello, KeyRefusals, Query, QueryReply, Request, TrafficReport,
+        Hello, KeyRefusals, Query, QueryReply, Request, TrafficSnapshot,
         health::{ClosedKey, KeyLabel, ListedBan},
-        sharing::TenantReport,
+        sharing::TenantSnapshot,
     },
 };
 
@@ -66,9 +66,13 @@ macro_rules! content_of {
 impl Node {
     /// The traffic of every member, this node first. Returns within 4 s.
     ///
-    /// Each report counts the checks in steps of `step_ms`. The last complete step ended `lag_ms` ago. Because that
+    /// Each snapshot counts the checks in steps of `step_ms`. The last complete step ended `lag_ms` ago. Because that
     /// time is relative, the steps of all members line up even if their clocks differ.
-    pub async fn cluster_traffic(&self, step_ms: u32, lag_ms: u32) -> Replies<Box<TrafficReport>> {
+    pub async fn cluster_traffic(
+        &self,
+        step_ms: u32,
+        lag_ms: u32,
+    ) -> Replies<Box<TrafficSnapshot>> {
         self.query_all(&Query::Traffic { step_ms, lag_ms }, content_of!(Traffic))
             .await
     }
@@ -80,7 +84,7 @@ impl Node {
     }
 
     /// What every member knows of tenants. Returns within 4 s.
-    pub async fn cluster_tenants(&self) -> Replies<TenantReport> {
+    pub async fn cluster_tenants(&self) -> Replies<TenantSnapshot> {
         self.query_all(&Query::Tenants, content_of!(Tenants)).await
     }
 
@@ -103,7 +107,7 @@ impl Node {
     /// The paused keys and the shared buckets in debt that this node knows of.
     #[must_use]
     pub fn closed_keys(&self) -> Vec<ClosedKey> {
-        self.traffic.closed_keys.report(self.now())
+        self.traffic.closed_keys.snapshot(self.now())
     }
 
     /// The bans that this node has started or met, some of which may have been lifted.
@@ -113,17 +117,17 @@ impl Node {
             Enforcement::Enforced => &self.traffic.hot.bans,
             Enforcement::Shadow => &self.traffic.hot.shadow_bans,
         };
-        bans.report(self.now(), &self.policies())
+        bans.snapshot(self.now(), &self.policies())
     }
 
-    /// Sets the function that writes this node's health report, which must fit a frame. Only the first call counts.
+    /// Sets the function that writes this node's health snapshot, which must fit a frame. Only the first call counts.
     pub fn set_health_source(&self, source: Box<dyn Fn() -> String + Send + Sync>) {
         self.traffic
             .health
             .get_or_init(|| JsonSource(Box::new(move |_query| source())));
     }
 
-    /// The health report of every member, this node first. Returns within 4 s.
+    /// The health snapshot of every member, this node first. Returns within 4 s.
     pub async fn cluster_health(&self) -> Replies<String> {
         self.query_all(&Query::Health, content_of!(Health)).await
     }
@@ -156,7 +160,7 @@ impl Node {
         self.query_all(&Query::Tap(query), content_of!(Tap)).await
     }
 
-    /// The health report of one peer, if it arrives within 2 s.
+    /// The health snapshot of one peer, if it arrives within 2 s.
     pub async fn peer_health(&self, peer: &Identity) -> Option<String> {
         let routes = self.routes.load_full();
         let query = self.query_peer(routes.link_to(&peer.node), &Query::Health);

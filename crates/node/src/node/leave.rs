@@ -131,7 +131,7 @@ impl Node {
 
     /// Makes the background task send the failover counts to their owners, without the usual delay.
     fn send_failover_counts_now(&self) {
-        self.local.unreported.flush();
+        self.local.owed.flush();
         // No counter has changed, but this is the signal that wakes the task to send.
         self.local.activity.mark_counter_changed();
     }
@@ -223,7 +223,7 @@ impl Node {
         self.entry_node.credit().has_scheduled_charges()
             || self.adjuster.backlog.is_in_use()
             || routes.links().any(|link| link.has_pending_adjustments())
-            || (routes.view.has_handoff_target() && !self.local.unreported.is_empty())
+            || (routes.view.has_handoff_target() && !self.local.owed.is_empty())
     }
 
     /// Saves the last changes, if the node has persistence. Call it once, when it serves no more

@@ -21,8 +21,8 @@ use super::{
 };
 use crate::{clock::Clock as _, replication::ReplicationDriver};
 
-/// While the owner of a key is unreachable, this node counts in its place. It tries this often to report those counts.
-const REPORT_INTERVAL: Nanos = Nanos::from_millis(1_000);
+/// While the owner of a key is unreachable, this node counts in its place. It tries this often to backfill those counts.
+const BACKFILL_INTERVAL: Nanos = Nanos::from_millis(1_000);
 /// The sweep covers one of the store's 1,024 shards per this many milliseconds, so a round takes about ten seconds.
 const SWEEP_MS_PER_SHARD: u64 = 9;
 /// How often expired entries are dropped from the caches that are kept beside the store.
@@ -56,7 +56,7 @@ struct Maintenance {
     /// Determines whether the cluster is stable enough for the store to compact counters.
     cluster_state: ClusterStateTracker,
     next_cache_sweep: Nanos,
-    next_report: Nanos,
+    next_backfill: Nanos,
     send_buffer: Vec<Series>,
 }
 
@@ -70,7 +70,7 @@ impl Maintenance {
             link_monitor: Monitor::new(rng_seed),
             cluster_state: ClusterStateTracker::default(),
             next_cache_sweep: Nanos::ZERO,
-            next_report: Nanos::ZERO,
+            next_backfill: Nanos::ZERO,
             send_buffer: Vec::new(),
         }
     }
@@ -115,9 +115,9 @@ impl Maintenance {
     /// This node may also have counts for keys that it does not own: it made them while the owner was unreachable, or
     /// read them from disk after a restart. Those go to the owners.
     fn send_counters(&mut self, node: &Node, now: Nanos) -> Option<Nanos> {
-        if now >= self.next_report {
-            self.next_report = now.saturating_add(REPORT_INTERVAL);
-            ReplicationDriver::review_unreported(&node.local);
+        if now >= self.next_backfill {
+            self.next_backfill = now.saturating_add(BACKFILL_INTERVAL);
+            ReplicationDriver::review_owed(&node.local);
         }
         let has_counter_changed = node.local.activity.take_counter_changed();
         if has_counter_changed {
@@ -133,7 +133,7 @@ impl Maintenance {
         node.local.store.gather_due(now);
         has_work_left |= node.replication.send(&node.local, &mut self.send_buffer);
 
-        if has_counter_changed || !node.local.unreported.reports().is_all_acknowledged() {
+        if has_counter_changed || !node.local.owed.backfills().is_all_acknowledged() {
             self.schedule.mark_busy(now);
         }
         match has_work_left {

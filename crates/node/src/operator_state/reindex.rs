@@ -46,7 +46,7 @@ impl OperatorState {
         while self.copy_next_entries(&mut index) {}
         // `index` is now the old one. Freeing it takes long, so no lock that checks need is held.
         drop(index);
-        let report = self.report();
+        let report = self.snapshot();
         if report.inactive > 0 {
             warn!(
                 count = report.inactive,

@@ -242,7 +242,7 @@ impl Saver {
         let Some(state) = self.state.upgrade() else {
             return Ok(());
         };
-        let report = state.report();
+        let report = state.snapshot();
         let compact_above = (2 * (report.overrides + report.tombstones)).max(MIN_LOG_ENTRIES);
         self.log_entries = self.log_entries.filter(|it| *it <= compact_above);
         let since = match self.log_entries {

@@ -21,8 +21,7 @@ use tollgate_wire::{
 use tracing::debug;
 
 use super::{
-    handoff_pacing::Turns, replicator::Replicator, token_driver::TokenDriver,
-    unreported::Unreported,
+    handoff_pacing::Turns, owed::OwedCounts, replicator::Replicator, token_driver::TokenDriver,
 };
 use crate::view::{View, ViewStamp};
 
@@ -35,7 +34,7 @@ pub(crate) struct HandoffDriver {
     state: Mutex<State>,
     replicator: Arc<Replicator>,
     /// The counts that this node has made for other owners. A leaving node must deliver them first.
-    unreported: Arc<Unreported>,
+    owed: Arc<OwedCounts>,
     pub(crate) turns: Turns,
     /// Wakes the checks and tasks that wait for a handoff, after each event.
     state_changed: Notify,
@@ -57,7 +56,7 @@ impl HandoffDriver {
     /// A driver that holds no slots.
     pub(super) fn new(
         replicator: &Arc<Replicator>,
-        unreported: &Arc<Unreported>,
+        owed: &Arc<OwedCounts>,
         tokens: TokenDriver,
     ) -> Self {
         Self {
@@ -68,7 +67,7 @@ impl HandoffDriver {
                 prospective: None,
             }),
             replicator: Arc::clone(replicator),
-            unreported: Arc::clone(unreported),
+            owed: Arc::clone(owed),
             turns: Turns::default(),
             state_changed: Notify::new(),
             timer_wakeup: Notify::new(),
@@ -160,7 +159,7 @@ impl HandoffDriver {
             HandoffAction::Close(slots) => store.close(&slots),
             HandoffAction::Forget(slots) => {
                 let forgotten = replicator.forget(store, now, &slots);
-                self.unreported.handle_replicas_dropped(&slots);
+                self.owed.handle_replicas_dropped(&slots);
                 debug!(slots = slots.len(), forgotten, "dropped unused replicas");
             }
             HandoffAction::Subscribe(peer, slots) => {
@@ -265,12 +264,12 @@ impl HandoffDriver {
         state.view_stamp == ViewStamp::of(view) && state.machine.is_warm()
     }
 
-    /// Whether a leaving node has handed off all slots, and has reported all counts that it made for other owners.
+    /// Whether a leaving node has handed off all slots, and has backfilled all counts that it made for other owners.
     /// Neither is required if no member can receive them. False unless the state machine has exactly this view.
     pub(crate) fn is_drained_for(&self, view: &View) -> bool {
-        let is_reported = !view.has_handoff_target() || self.unreported.is_empty();
+        let is_backfilled = !view.has_handoff_target() || self.owed.is_empty();
         let state = self.state.lock();
-        is_reported && state.view_stamp == ViewStamp::of(view) && state.machine.is_drained()
+        is_backfilled && state.view_stamp == ViewStamp::of(view) && state.machine.is_drained()
     }
 
     /// Waits until this node [is drained](Self::is_drained_for) for the then current view.

@@ -3,7 +3,7 @@
 //! - `Subscribe` replaces the set of slots to replicate.
 //! - `Take` asks the source to hand slots off to this node, their new owner. `Acked` confirms that they have arrived.
 //! - `Offer` asks the source to take slots from this node.
-//! - `Report` carries counts that this node made for the source's keys during failover or fallback.
+//! - `Backfill` carries counts that this node made for the source's keys during failover or fallback.
 //!
 //! If the queue overflows, the stream is reopened and the orders still needed are repeated.
 
@@ -17,7 +17,7 @@ use tollgate_wire::replica::{Order, tokens::RollCallRequest};
 use crate::activity::Activity;
 
 const MAX_ORDERS: usize = 1_024;
-/// No further report is made while this many series wait. Unacknowledged reports are repeated, so they would otherwise
+/// No further backfill is made while this many series wait. Unacknowledged backfills are repeated, so they would otherwise
 /// pile up behind a slow owner.
 const MAX_SERIES: usize = 4_096;
 
@@ -73,7 +73,7 @@ impl State {
 }
 
 impl OrderQueue {
-    /// Appends an order, or merges it into a last one of the same kind. Reports are never merged.
+    /// Appends an order, or merges it into a last one of the same kind. Backfills are never merged.
     pub(crate) fn push(&self, order: Order) {
         let mut state = self.state.lock();
         state.series += series_in(&order);
@@ -112,7 +112,7 @@ impl OrderQueue {
         }
     }
 
-    /// Whether there is room for another report.
+    /// Whether there is room for another backfill.
     pub(crate) fn has_room(&self) -> bool {
         let state = self.state.lock();
         state.orders.len() < MAX_ORDERS / 2 && state.series < MAX_SERIES
@@ -147,7 +147,7 @@ impl OrderQueue {
 
 const fn series_in(order: &Order) -> usize {
     match order {
-        Order::Report { series, .. } => series.len(),
+        Order::Backfill { series, .. } => series.len(),
         Order::Subscribe(_) | Order::Take(_) | Order::Acked(_) | Order::Offer(_) => 0,
     }
 }
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reports_are_bounded_by_their_series() {
+    async fn backfills_are_bounded_by_their_series() {
         let one = Series {
             key: KeyHash::from_halves(1, 1),
             counter: CounterKind::Ban,
@@ -240,7 +240,7 @@ mod tests {
             body: Body::Tombstone,
         };
         let (orders, series) = (OrderQueue::default(), vec![one; MAX_SERIES]);
-        orders.push(Order::Report { number: 1, series });
+        orders.push(Order::Backfill { number: 1, series });
         assert!(!orders.has_room());
         orders.next(0, &Activity::default()).await.unwrap();
         assert!(orders.has_room());

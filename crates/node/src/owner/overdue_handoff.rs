@@ -32,11 +32,11 @@ impl LocalNode {
     /// Makes the awaited ones among `slots` overdue.
     fn stop_waiting_for(&self, slots: &SlotSet) {
         // This node is about to count in slots that it does not hold. If the placement changes again, another node ends
-        // up with those slots, and needs these counts. So mark the slots as unreported. The store opens them only after
+        // up with those slots, and needs these counts. So mark the slots as owed. The store opens them only after
         // this closure has returned, so the mark precedes the first charge.
         self.handoff_event(|machine, _now| {
             let overdue = machine.handle_overdue(slots);
-            self.unreported.record_replica_charges(overdue.iter());
+            self.owed.record_replica_charges(overdue.iter());
         });
     }
 

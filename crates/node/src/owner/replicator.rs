@@ -7,7 +7,7 @@
 //! store, or merged into it, until the change is queued. [`Replicator::start_handoff`] takes the same lock.
 //!
 //! This node also follows other peers, its *sources*. It keeps one queue for each, of [`Order`]s: its subscriptions,
-//! its handoff requests, and its *reports* of what it has counted while that source was unreachable.
+//! its handoff requests, and its *backfills* of what it has counted while that source was unreachable.
 
 use std::{
     borrow::Cow,
@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_cluster::{
     MergeCounts, ReplicationSender, merge_series,
-    report::{FollowerReport, ReplicaReport},
+    snapshot::{FollowerSnapshot, ReplicaSnapshot},
 };
 use tollgate_limit::{Nanos, NodeId, SHARD_COUNT, SLOT_COUNT, Series, SlotId, SlotSet};
 use tollgate_store::Store;
@@ -65,7 +65,7 @@ struct ReplicationTotals {
     /// Received series that were new to this node.
     merged: AtomicU64,
     /// The part of `merged` that peers counted while this node was unreachable.
-    merged_from_reports: AtomicU64,
+    merged_from_backfills: AtomicU64,
     /// Received series that the store could not keep.
     rejected: AtomicU64,
 }
@@ -98,10 +98,10 @@ impl Replicator {
     }
 
     /// As [`merge`](Self::merge), for the counts that a peer made while this node was unreachable.
-    pub(crate) fn merge_report(&self, store: &Store, now: Nanos, series: Vec<Series>) {
+    pub(crate) fn merge_backfill(&self, store: &Store, now: Nanos, series: Vec<Series>) {
         let new = self.merge(store, now, series) as u64;
         self.totals
-            .merged_from_reports
+            .merged_from_backfills
             .fetch_add(new, Ordering::Relaxed);
     }
 
@@ -116,22 +116,22 @@ impl Replicator {
         let (total, count) = match &delivery {
             Delivery::Batch(series) => (&self.totals.sent, series.len()),
             Delivery::Final(slots) => (&self.totals.handed_off_slots, slots.len()),
-            Delivery::ReplicaComplete(_) | Delivery::Reported(_) => return Some(delivery),
+            Delivery::ReplicaComplete(_) | Delivery::Backfilled(_) => return Some(delivery),
         };
         total.fetch_add(count as u64, Ordering::Relaxed);
         Some(delivery)
     }
 
-    /// The totals of replication. The report's other fields have their defaults.
-    pub(super) fn report(&self) -> ReplicaReport {
+    /// The totals of replication. The snapshot's other fields have their defaults.
+    pub(super) fn snapshot(&self) -> ReplicaSnapshot {
         let totals = &self.totals;
-        ReplicaReport {
+        ReplicaSnapshot {
             sent: totals.sent.load(Ordering::Relaxed),
             handed_over_slots: totals.handed_off_slots.load(Ordering::Relaxed),
             taken_in: totals.merged.load(Ordering::Relaxed),
-            reconciled: totals.merged_from_reports.load(Ordering::Relaxed),
+            reconciled: totals.merged_from_backfills.load(Ordering::Relaxed),
             lost: totals.rejected.load(Ordering::Relaxed),
-            ..ReplicaReport::default()
+            ..ReplicaSnapshot::default()
         }
     }
 
@@ -258,11 +258,11 @@ impl Replicator {
     }
 
     /// The backlog of a peer; `None` if it does not follow this node.
-    pub(crate) fn backlog(&self, now: Nanos, peer: &NodeId) -> Option<FollowerReport> {
+    pub(crate) fn backlog(&self, now: Nanos, peer: &NodeId) -> Option<FollowerSnapshot> {
         let stream = self.follower(peer)?;
         let sender = stream.sender.lock();
         let (waiting_series, slots_to_copy) = sender.behind();
-        Some(FollowerReport {
+        Some(FollowerSnapshot {
             lag: now.saturating_sub(sender.oldest_queued_at().unwrap_or(now)),
             waiting_series,
             slots_to_copy,

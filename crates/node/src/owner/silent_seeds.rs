@@ -12,7 +12,7 @@ use tollgate_wire::replica::tokens::Standing;
 
 use crate::{
     config::Seed,
-    gossip::{DiscoveryReport, list},
+    gossip::{DiscoverySnapshot, list},
     view::View,
 };
 
@@ -23,7 +23,7 @@ pub const FORMER_PEERS_WAIT: Duration = Duration::from_secs(15);
 pub(crate) struct SilentSeeds {
     seeds: Vec<Seed>,
     had_peers: bool,
-    discovery: Arc<ArcSwap<DiscoveryReport>>,
+    discovery: Arc<ArcSwap<DiscoverySnapshot>>,
     started_at: Nanos,
     /// At most one for each seed.
     forgotten: Vec<NodeId>,
@@ -42,7 +42,7 @@ impl SilentSeeds {
         now: Nanos,
         seeds: Vec<Seed>,
         had_peers: bool,
-        discovery: Arc<ArcSwap<DiscoveryReport>>,
+        discovery: Arc<ArcSwap<DiscoverySnapshot>>,
     ) -> Self {
         Self {
             seeds,
@@ -118,7 +118,7 @@ impl SilentSeeds {
 }
 
 impl SilentSeed {
-    fn of(seed: &Seed, index: usize, discovery: &DiscoveryReport, view: &View) -> Option<Self> {
+    fn of(seed: &Seed, index: usize, discovery: &DiscoverySnapshot, view: &View) -> Option<Self> {
         let (host, host_and_port, mut addresses) = match seed {
             Seed::Address(address) => (
                 address.ip().to_string(),

@@ -85,10 +85,10 @@ impl TokenDriver {
         &mut self,
         now: Nanos,
         request: &RollCallRequest,
-        unreported: &SlotSet,
+        owed: &SlotSet,
     ) -> Option<RollCallResponse> {
         self.review_seeds(now);
-        self.ownership.tokens.handle_request(request, unreported)
+        self.ownership.tokens.handle_request(request, owed)
     }
 
     pub(crate) fn handle_response(

@@ -94,7 +94,7 @@ fn adopter_of(server: &PeerServer, adjustment: &Adjustment) -> Option<Arc<Adjust
         .filter(|_| adjustment.suits_any_owner())?;
     let has_credit = server.checks.upgrade()?.credit().flush(key);
     let has_fallback =
-        router.fallback_counters.is_in_use() && server.local.unreported.includes(key.slot());
+        router.fallback_counters.is_in_use() && server.local.owed.includes(key.slot());
     (has_credit || has_fallback).then_some(router)
 }
 
@@ -104,7 +104,7 @@ enum Destination {
     /// The live counter, because this node is the key's owner.
     Store,
     /// This node's replica of another owner's counter. This node charges the replica while that owner is
-    /// unreachable. Only this node can undo such a charge, and it reports the result to the owner.
+    /// unreachable. Only this node can undo such a charge, and it backfills the result to the owner.
     Replica,
     /// Not on this node, so the adjustment is refused.
     OtherNode,
@@ -124,10 +124,10 @@ impl Destination {
             SlotState::Overdue if !adjustment.suits_any_owner() => Self::Store,
             SlotState::Overdue => Self::OtherNode,
             // Another node is the owner. This node can only undo a charge that it made on its replica, and has not yet
-            // reported to that owner.
+            // backfilled to that owner.
             SlotState::NotHeld | SlotState::HandedOff(_) => {
                 let slot = request.key.slot();
-                match adjustment.is_rollback() && local.unreported.has_replica_charges(slot) {
+                match adjustment.is_rollback() && local.owed.has_replica_charges(slot) {
                     true => Self::Replica,
                     false => Self::OtherNode,
                 }

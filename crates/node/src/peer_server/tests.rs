@@ -356,7 +356,7 @@ async fn inv_one_owner_a_foreign_key_is_not_decided() {
         );
     }
     assert_eq!(used(other, key), 2);
-    assert_eq!(entry.report().counters.decided_for_peers.value(), 0);
+    assert_eq!(entry.snapshot().counters.decided_for_peers.value(), 0);
 }
 
 #[tokio::test]

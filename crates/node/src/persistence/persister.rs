@@ -23,7 +23,7 @@
 use std::{collections::BTreeMap, io, sync::Arc};
 
 use parking_lot::Mutex;
-use tollgate_cluster::{report::PersistenceReport, sabotage::NodeMutant};
+use tollgate_cluster::{sabotage::NodeMutant, snapshot::PersistenceSnapshot};
 use tollgate_limit::{LimitId, Nanos, NodeId};
 use tollgate_store::{LimitMemory, StoreStats};
 use tollgate_wire::{identity::Phase, peer::Absence, replica::saved::Progress};
@@ -391,13 +391,13 @@ impl Persister {
         })
     }
 
-    pub(crate) fn report(&self, local: &LocalNode) -> PersistenceReport {
+    pub(crate) fn snapshot(&self, local: &LocalNode) -> PersistenceSnapshot {
         let now = local.clock.now();
         let writer_state = self.writer_state.lock();
-        PersistenceReport {
+        PersistenceSnapshot {
             damaged: writer_state.replayed.is_damaged,
             incomplete: local.degradation.is_recovery_incomplete(),
-            ..writer_state.health.report(now)
+            ..writer_state.health.snapshot(now)
         }
     }
 }

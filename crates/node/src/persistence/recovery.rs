@@ -285,12 +285,12 @@ impl RestoreQueue {
 
     /// Drops the slots that their owners have acknowledged, and releases more in their place.
     fn send_more(&mut self, local: &LocalNode, staging: &Staging) {
-        // Replication calls a slot "unreported" until its owner has acknowledged the counters.
-        let unacknowledged = local.unreported.reports().unreported_slots();
+        // Replication calls a slot "owed" until its owner has acknowledged the counters.
+        let unacknowledged = local.owed.backfills().owed_slots();
         let still_in_flight = staging.drop_acknowledged(&unacknowledged);
         let batch = self.take_batch(self.max_slots_in_flight.saturating_sub(still_in_flight));
         staging.release(&batch);
-        local.unreported.mark_due(&batch);
+        local.owed.mark_due(&batch);
         self.slots_in_flight = still_in_flight + batch.len();
     }
 

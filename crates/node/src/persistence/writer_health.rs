@@ -2,7 +2,7 @@
 
 use std::iter;
 
-use tollgate_cluster::report::PersistenceReport;
+use tollgate_cluster::snapshot::PersistenceSnapshot;
 use tollgate_limit::Nanos;
 use tracing::{error, info};
 
@@ -105,9 +105,9 @@ impl WriterHealth {
         self.error = None;
     }
 
-    /// The report of a node whose log was whole, and whose recovery is complete.
-    pub(super) fn report(&self, now: Nanos) -> PersistenceReport {
-        PersistenceReport {
+    /// The snapshot of a node whose log was whole, and whose recovery is complete.
+    pub(super) fn snapshot(&self, now: Nanos) -> PersistenceSnapshot {
+        PersistenceSnapshot {
             last_write_age: self.last_write.map(|at| now.saturating_sub(at).into()),
             error: self.error.clone(),
             failures: self.failures,

@@ -7,7 +7,7 @@
 //! | subscribes to slots | `Batch`es of their counters, `ReplicaComplete` once the copy is complete, and then further changes |
 //! | asks for a handoff | their last changes and tokens, and then `Final` |
 //! | holds a [roll call](tollgate_cluster::SlotTokens) | the slots that it claims |
-//! | sends a *report* of counts that it made while the source was unreachable | `Reported`, an acknowledgement |
+//! | sends a *backfill* of counts that it made while the source was unreachable | `Backfilled`, an acknowledgement |
 //!
 //! Deliveries are handled in sequence. So a slot's last changes are in the store before `Final` lets this node decide
 //! it.
@@ -90,8 +90,8 @@ async fn run_stream(
 ) {
     let orders = Arc::<OrderQueue>::default();
     let has_replaced = local.replicator.add_source(source, &orders);
-    // Reports in flight on an earlier stream must be repeated on this one.
-    local.unreported.reports().handle_disconnected(source);
+    // Backfills in flight on an earlier stream must be repeated on this one.
+    local.owed.backfills().handle_disconnected(source);
     local.handoff_event(|machine, now| {
         if has_replaced {
             machine.handle_source_disconnected(now, source);
@@ -100,7 +100,7 @@ async fn run_stream(
     });
     let _disconnect = DropGuard::new((), |()| {
         if local.replicator.remove_source(source, &orders) {
-            local.unreported.reports().handle_disconnected(source);
+            local.owed.backfills().handle_disconnected(source);
             local.handoff_event(|machine, now| machine.handle_source_disconnected(now, source));
         }
     });
@@ -153,7 +153,7 @@ fn encode_order(local: &LocalNode, order: &Order, bytes: &mut Vec<u8>) -> Result
         let epoch = local.handoff.read_tokens(|tokens| tokens.epoch_for_take());
         encode_token_order(&TokenOrder::Epoch(epoch), bytes)?;
     }
-    let series = if let Order::Report { series, .. } = order {
+    let series = if let Order::Backfill { series, .. } = order {
         Some(&series[..])
     } else {
         None
@@ -278,8 +278,8 @@ impl Receiver<'_> {
                     .handoff
                     .handle_final(&local.store, local.clock.now(), source, &slots, &grant);
             }
-            Delivery::Reported(number) => {
-                local.unreported.reports().handle_reported(source, number);
+            Delivery::Backfilled(number) => {
+                local.owed.backfills().handle_acknowledged(source, number);
             }
         }
     }

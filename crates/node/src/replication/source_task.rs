@@ -8,7 +8,7 @@
 //! | `Take` | The follower is the slots' new owner, and requests their handoff. | The last changes and tokens, then `Final` |
 //! | `Acked` | The follower has received `Final`. | |
 //! | `Offer` | The follower decides slots that this node now owns, and asks it to take them. | |
-//! | `Report` | The follower charged this node's keys while this node was unreachable. | `Reported` |
+//! | `Backfill` | The follower charged this node's keys while this node was unreachable. | `Backfilled` |
 //! | `RollCall` | The follower lacks the slots' [tokens](tollgate_cluster::SlotTokens). | The slots that this node claims |
 //!
 //! With persistence, the source also sends a [`Status`] (its progress in restoring from disk), first and at each
@@ -196,7 +196,7 @@ async fn read_orders(
             }
             let ids = limit_ids::take(frame.version, &mut frame.body)?;
             let mut order = read_order(frame.body)?;
-            if let Order::Report { series, .. } = &mut order {
+            if let Order::Backfill { series, .. } = &mut order {
                 limit_ids::apply(series, ids);
             }
             handle_order(local, peer, stream, order);
@@ -215,12 +215,12 @@ fn handle_order(local: &LocalNode, peer: &NodeId, stream: &FollowerStream, order
         Order::Take(slots) => local.handoff_event(|it, now| it.handle_take(now, peer, &slots)),
         Order::Acked(slots) => local.handoff_event(|it, now| it.handle_acked(now, peer, &slots)),
         Order::Offer(slots) => local.handoff_event(|it, now| it.handle_offer(now, peer, &slots)),
-        Order::Report { number, series } => {
+        Order::Backfill { number, series } => {
             let slots: SlotSet = series.iter().map(|series| series.key.slot()).collect();
-            replicator.merge_report(&local.store, local.clock.now(), series);
-            // Acknowledge only if this node decides all these slots. Otherwise the peer times out and reports again.
+            replicator.merge_backfill(&local.store, local.clock.now(), series);
+            // Acknowledge only if this node decides all these slots. Otherwise the peer times out and backfills again.
             if slots.iter().all(|slot| local.slot_states.holds(slot)) {
-                stream.sender.lock().queue_report_ack(number);
+                stream.sender.lock().queue_backfill_ack(number);
                 stream.ready.notify_one();
             }
         }
@@ -231,9 +231,9 @@ fn handle_token_order(local: &LocalNode, stream: &FollowerStream, order: TokenOr
     match order {
         TokenOrder::Epoch(epoch) => stream.tokens.lock().epoch = epoch,
         TokenOrder::RollCall(request) => {
-            let unreported = local.unreported.reports().unreported_slots();
+            let owed = local.owed.backfills().owed_slots();
             let response =
-                local.token_event(|tokens, now| tokens.handle_request(now, &request, &unreported));
+                local.token_event(|tokens, now| tokens.handle_request(now, &request, &owed));
             stream.tokens.lock().response = response;
             stream.ready.notify_one();
         }

@@ -1,4 +1,4 @@
-//! Writes this node's health report, and collects those of all members for the cluster's warnings.
+//! Writes this node's health snapshot, and collects those of all members for the cluster's warnings.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use tollgate_node::{InspectionError, Node, TokioClock};
 use tollgate_wire::{
     frame::MAX_PEER_FRAME,
     identity::Phase,
-    peer::health::{Finding, HealthReport, MEMBERS},
+    peer::health::{Finding, HealthSnapshot, MEMBERS},
 };
 
 use super::Service;
@@ -19,11 +19,11 @@ use crate::warnings::{
     bans::{self, ListedBans},
     certificate_expiry, cluster_size, credit,
     durability::Durability,
-    duties, fair_share, health_report, listener_certificate, rejected_files, saturation,
+    duties, fair_share, health_snapshot, listener_certificate, rejected_files, saturation,
 };
 
 /// Leaves room for the frame's header.
-const MAX_REPORT_BYTES: usize = MAX_PEER_FRAME - 64;
+const MAX_SNAPSHOT_BYTES: usize = MAX_PEER_FRAME - 64;
 /// How long the metric is cached, for each member. If every node is scraped, each then answers at most five queries a
 /// second, whatever the cluster's size.
 const CACHE_MS_PER_MEMBER: u64 = 200;
@@ -104,11 +104,11 @@ impl Service {
         }
         let service = Arc::downgrade(self);
         self.node.set_health_source(Box::new(move || {
-            let report = service
+            let snapshot = service
                 .upgrade()
-                .map(|service| service.health_report(durability));
-            let json = report.and_then(|it| serde_json::to_string(&it).ok());
-            json.filter(|it| it.len() <= MAX_REPORT_BYTES)
+                .map(|service| service.health_snapshot(durability));
+            let json = snapshot.and_then(|it| serde_json::to_string(&it).ok());
+            json.filter(|it| it.len() <= MAX_SNAPSHOT_BYTES)
                 .unwrap_or_default()
         }));
         tollgate_node::spawn_boxed(adopt_down_members(Arc::clone(&self.node)));
@@ -130,7 +130,7 @@ impl Service {
             known = boots;
             let leaving = || view.members.iter().filter(|it| it.phase == Phase::Leaving);
             for member in leaving().filter(|it| !asked.contains(&it.boot)) {
-                let own = health_report::observe(&self.node);
+                let own = health_snapshot::observe(&self.node);
                 let lacks_attribute = own
                     .unmatched
                     .iter()
@@ -140,7 +140,10 @@ impl Service {
                     && let Some(json) = self.node.peer_health(member).await
                     && let Ok(theirs) = serde_json::from_str(&json)
                 {
-                    let ids: Vec<_> = self.health_report(durability).applied_on(&theirs).collect();
+                    let ids: Vec<_> = self
+                        .health_snapshot(durability)
+                        .applied_on(&theirs)
+                        .collect();
                     self.node.forget_skips(&ids);
                     duties::adopt(&policies, &theirs);
                 }
@@ -157,26 +160,28 @@ impl Service {
         problems
     }
 
-    fn health_report(&self, durability: Durability) -> HealthReport {
+    fn health_snapshot(&self, durability: Durability) -> HealthSnapshot {
         let (node, cluster) = (&*self.node, self.cluster());
-        let mut report = health_report::observe(node);
-        report.fingerprint = format!("{:016x}", cluster.status.policies);
-        report.policies = node.policies().fingerprints();
-        env!("CARGO_PKG_VERSION").clone_into(&mut report.release);
-        report.anonymous_checks = fair_share::anonymous_checks(&node.policies());
-        duties::add_to_report(&node.policies(), &self.policies.settings(), &mut report);
-        bans::add_to_report(node, &mut report);
-        report.closed_keys = node.closed_keys();
-        self.unchecked.lock().add_to_report(node.now(), &mut report);
-        report.add(durability.advice(node, cluster.status.overrides.overrides > 0));
-        report.add(self.long_limits.advice(node.now()));
+        let mut snapshot = health_snapshot::observe(node);
+        snapshot.fingerprint = format!("{:016x}", cluster.status.policies);
+        snapshot.policies = node.policies().fingerprints();
+        env!("CARGO_PKG_VERSION").clone_into(&mut snapshot.release);
+        snapshot.anonymous_checks = fair_share::anonymous_checks(&node.policies());
+        duties::add_to_snapshot(&node.policies(), &self.policies.settings(), &mut snapshot);
+        bans::add_to_snapshot(node, &mut snapshot);
+        snapshot.closed_keys = node.closed_keys();
+        self.unchecked
+            .lock()
+            .add_to_snapshot(node.now(), &mut snapshot);
+        snapshot.add(durability.advice(node, cluster.status.overrides.overrides > 0));
+        snapshot.add(self.long_limits.advice(node.now()));
         // A leaving node outlives its connections, and would report their loss.
         if node.view().phase() != Phase::Leaving {
-            report.add(node.findings());
-            health_report::add_rejected_files(&mut report, &self.policies.rejected.load());
-            report.add(self.findings(&cluster));
+            snapshot.add(node.findings());
+            health_snapshot::add_rejected_files(&mut snapshot, &self.policies.rejected.load());
+            snapshot.add(self.findings(&cluster));
         }
-        report
+        snapshot
     }
 
     /// The problems of the parts around the node.
@@ -232,10 +237,10 @@ pub(super) async fn cluster_warnings(node: &Arc<Node>) -> ClusterWarnings {
 
 async fn ask_members(node: &Arc<Node>) -> (ClusterWarnings, ListedBans) {
     let (responses, node) = (node.cluster_health().await, Arc::clone(node));
-    // Parsing the reports of a large cluster takes longer than a check may wait.
+    // Parsing the snapshots of a large cluster takes longer than a check may wait.
     let warnings = spawn_blocking(move || {
         let survey = survey(&node, responses);
-        let bans = ListedBans::merge(&survey.reports);
+        let bans = ListedBans::merge(&survey.snapshots);
         (survey.into_warnings(), bans)
     })
     .await;
@@ -260,8 +265,8 @@ fn survey(node: &Node, responses: Vec<(NodeId, Result<String, InspectionError>)>
         let member = members.iter().find(|it| it.identity.node == id);
         let id = id.to_string();
         let cause = match response.map(|json| serde_json::from_str(&json)) {
-            Ok(Ok(report)) => {
-                survey.reports.push((id, report));
+            Ok(Ok(snapshot)) => {
+                survey.snapshots.push((id, snapshot));
                 continue;
             }
             Err(InspectionError::Busy) => {
@@ -276,7 +281,7 @@ fn survey(node: &Node, responses: Vec<(NodeId, Result<String, InspectionError>)>
             survey.silent.push((id, cause));
         }
     }
-    let plain_buckets = fair_share::plain_buckets(node, &survey.reports);
+    let plain_buckets = fair_share::plain_buckets(node, &survey.snapshots);
     survey.of_policies.extend(plain_buckets);
     survey
 }
@@ -289,8 +294,8 @@ async fn adopt_down_members(node: Arc<Node>) {
         .await
         .is_ok();
     if has_joined && node.has_absent_members() {
-        for (_, report) in survey(&node, node.cluster_health().await).reports {
-            node.adopt_down_members(health_report::down_members(&report, node.now()));
+        for (_, snapshot) in survey(&node, node.cluster_health().await).snapshots {
+            node.adopt_down_members(health_snapshot::down_members(&snapshot, node.now()));
         }
     }
 }

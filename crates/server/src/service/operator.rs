@@ -10,9 +10,9 @@ use serde_json::Value;
 use tollgate_api::{
     ClusterEvents, ClusterRefusals, ClusterView, ClusterWarnings, CounterError, CounterQuery,
     CounterView, IdentifiedCounter, MemberTraffic, Metrics, Operator, Readiness, Switches,
-    TapQuery, TappedChecks, TenantReports, TrafficView,
+    TapQuery, TappedChecks, TenantSnapshots, TrafficView,
 };
-use tollgate_cluster::{ForgetError, Switch, report::PersistenceReport};
+use tollgate_cluster::{ForgetError, Switch, snapshot::PersistenceSnapshot};
 use tollgate_limit::{
     Attributes, KeyHash, Limit, NodeId, Override, OverrideChange, OverrideError, OverrideId,
     OverrideSpec, SpecError,
@@ -42,14 +42,14 @@ impl Operator for Service {
         self.node.forget_member(id)
     }
 
-    fn persistence(&self) -> Option<PersistenceReport> {
+    fn persistence(&self) -> Option<PersistenceSnapshot> {
         self.node.persistence()
     }
 
     fn traffic(&self) -> TrafficView {
         TrafficView {
             this: self.node.config().node.clone(),
-            limits: self.node.limit_reports(),
+            limits: self.node.limit_snapshots(),
             hot: self.node.hot_keys(),
         }
     }
@@ -96,8 +96,8 @@ impl Operator for Service {
         });
         Metrics {
             status: self.node.status(),
-            node: self.node.report(),
-            limits: self.node.limit_reports(),
+            node: self.node.snapshot(),
+            limits: self.node.limit_snapshots(),
             limit_memory: self.node.limit_memory(),
             listener_certificates: certificates.collect(),
             unchecked_requests,
@@ -118,13 +118,13 @@ impl Operator for Service {
 
     fn cluster_traffic(&self, step_ms: u32, lag_ms: u32) -> BoxFuture<'_, Vec<MemberTraffic>> {
         Box::pin(async move {
-            let reports = self.node.cluster_traffic(step_ms, lag_ms).await.into_iter();
-            reports
-                .map(|(node, report)| {
+            let snapshots = self.node.cluster_traffic(step_ms, lag_ms).await.into_iter();
+            snapshots
+                .map(|(node, snapshot)| {
                     (
                         node,
-                        report
-                            .map(|report| *report)
+                        snapshot
+                            .map(|snapshot| *snapshot)
                             .map_err(|error| error.to_string()),
                     )
                 })
@@ -132,16 +132,16 @@ impl Operator for Service {
         })
     }
 
-    fn cluster_tenants(&self) -> BoxFuture<'_, TenantReports> {
+    fn cluster_tenants(&self) -> BoxFuture<'_, TenantSnapshots> {
         Box::pin(async move {
-            let mut gathered = TenantReports::default();
+            let mut gathered = TenantSnapshots::default();
             let policies = self.node.policies();
             if fair_share::shared_limits(&policies).next().is_none() {
                 return gathered;
             }
             for (node, response) in self.node.cluster_tenants().await {
                 match response {
-                    Ok(report) => gathered.reports.push(report),
+                    Ok(snapshot) => gathered.snapshots.push(snapshot),
                     Err(error) => {
                         gathered.missing.insert(node.to_string(), error.to_string());
                     }

@@ -6,11 +6,11 @@ use futures_util::future::join_all;
 use tollgate_api::{BannedKey, ClusterWarnings};
 use tollgate_limit::{Enforcement, KeyHash, Outcome, Reason, Rule};
 use tollgate_node::{Clock as _, Node};
-use tollgate_wire::peer::health::{HealthReport, ListedBan, MAX_LISTED_BANS};
+use tollgate_wire::peer::health::{HealthSnapshot, ListedBan, MAX_LISTED_BANS};
 
-pub(crate) fn add_to_report(node: &Node, report: &mut HealthReport) {
-    report.bans = node.listed_bans(Enforcement::Enforced);
-    report.shadow_bans = node.listed_bans(Enforcement::Shadow);
+pub(crate) fn add_to_snapshot(node: &Node, snapshot: &mut HealthSnapshot) {
+    snapshot.bans = node.listed_bans(Enforcement::Enforced);
+    snapshot.shadow_bans = node.listed_bans(Enforcement::Shadow);
 }
 
 /// The bans that were met most recently, each once, by the mode in which they were met.
@@ -21,10 +21,14 @@ pub(crate) struct ListedBans {
 }
 
 impl ListedBans {
-    pub(crate) fn merge(reports: &[(String, HealthReport)]) -> Self {
+    pub(crate) fn merge(snapshots: &[(String, HealthSnapshot)]) -> Self {
         Self {
-            enforced: latest(reports.iter().flat_map(|(_, report)| &report.bans)),
-            shadow: latest(reports.iter().flat_map(|(_, report)| &report.shadow_bans)),
+            enforced: latest(snapshots.iter().flat_map(|(_, snapshot)| &snapshot.bans)),
+            shadow: latest(
+                snapshots
+                    .iter()
+                    .flat_map(|(_, snapshot)| &snapshot.shadow_bans),
+            ),
         }
     }
 

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use tollgate_api::{ClusterWarning, WarningKind};
 
-use super::{HealthReport, group, names, warning};
+use super::{HealthSnapshot, group, names, warning};
 
-pub(super) fn merge(reports: &[(String, HealthReport)]) -> Vec<ClusterWarning> {
-    let findings = reports.iter().flat_map(|(id, report)| {
-        let findings = report.caller_findings.iter();
+pub(super) fn merge(snapshots: &[(String, HealthSnapshot)]) -> Vec<ClusterWarning> {
+    let findings = snapshots.iter().flat_map(|(id, snapshot)| {
+        let findings = snapshot.caller_findings.iter();
         findings.map(move |it| ((&it.kind, &it.cause), (id.as_str(), it.caller)))
     });
     let mut warnings = Vec::new();

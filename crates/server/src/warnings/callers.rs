@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use tollgate_api::{ClusterWarning, UnmatchedChecks, WarningKind};
 use tollgate_limit::{Duty, RecentAddresses};
-use tollgate_wire::peer::health::{Addresses, HealthReport};
+use tollgate_wire::peer::health::{Addresses, HealthSnapshot};
 
 use super::{duties::BODY_SIZE_REMEDY, group, warning};
 
@@ -16,9 +16,9 @@ const PROXY_PERCENT: usize = 90;
 
 /// Members remember only in memory which limits have applied. When one restarts, skipped checks count again for the
 /// limits that had applied only there.
-pub(super) fn skipped_limits(reports: &[(String, HealthReport)]) -> Vec<ClusterWarning> {
-    let applied: BTreeSet<_> = reports.iter().flat_map(|(_, it)| &it.applied).collect();
-    let skipping = reports.iter().flat_map(|(_, it)| &it.skipping);
+pub(super) fn skipped_limits(snapshots: &[(String, HealthSnapshot)]) -> Vec<ClusterWarning> {
+    let applied: BTreeSet<_> = snapshots.iter().flat_map(|(_, it)| &it.applied).collect();
+    let skipping = snapshots.iter().flat_map(|(_, it)| &it.skipping);
     let unused = skipping.filter(|it| !applied.contains(&it.counters_id));
     let by_limit = group(unused.map(|it| ((&it.policy, &it.name), it))).into_iter();
     let warnings = by_limit.filter_map(|((policy, name), parts)| {
@@ -48,15 +48,15 @@ pub(super) fn skipped_limits(reports: &[(String, HealthReport)]) -> Vec<ClusterW
 
 /// The limits that match nothing on any member. That may be intended, so only a missing attribute adds a warning.
 pub(super) fn unmatched_limits(
-    reports: &[(String, HealthReport)],
+    snapshots: &[(String, HealthSnapshot)],
     warnings: &mut Vec<ClusterWarning>,
 ) -> Vec<UnmatchedChecks> {
-    let reports = || reports.iter().map(|(_, report)| report);
+    let snapshots = || snapshots.iter().map(|(_, snapshot)| snapshot);
     let matched = BTreeSet::from_iter(
-        reports().flat_map(|report| report.applied.iter().chain(&report.only_matched)),
+        snapshots().flat_map(|snapshot| snapshot.applied.iter().chain(&snapshot.only_matched)),
     );
-    let parts = reports()
-        .flat_map(|report| &report.unmatched)
+    let parts = snapshots()
+        .flat_map(|snapshot| &snapshot.unmatched)
         .filter(|part| !matched.contains(&part.counters_id));
     let mut limits = Vec::new();
     for ((policy, name), parts) in group(parts.map(|part| ((&part.policy, &part.name), part))) {
@@ -88,18 +88,18 @@ pub(super) fn unmatched_limits(
 }
 
 pub(super) fn missed_tiers(
-    reports: &[(String, HealthReport)],
+    snapshots: &[(String, HealthSnapshot)],
 ) -> impl Iterator<Item = ClusterWarning> {
     let mut tiers = BTreeSet::new();
-    for (_, report) in reports {
+    for (_, snapshot) in snapshots {
         tiers.extend(
-            report
+            snapshot
                 .miscased_tiers
                 .iter()
                 .map(|tier| (WarningKind::TierCase, tier)),
         );
         tiers.extend(
-            report
+            snapshot
                 .unlisted_tiers
                 .iter()
                 .map(|tier| (WarningKind::TierUnlisted, tier)),
@@ -110,9 +110,9 @@ pub(super) fn missed_tiers(
         .map(|(kind, (policy, text))| policy_warning(kind, policy, text))
 }
 
-pub(super) fn addresses(reports: &[(String, HealthReport)]) -> Vec<ClusterWarning> {
+pub(super) fn addresses(snapshots: &[(String, HealthSnapshot)]) -> Vec<ClusterWarning> {
     let mut warnings = Vec::new();
-    for (policy, parts) in group(reports.iter().flat_map(|(_, it)| &it.addresses)) {
+    for (policy, parts) in group(snapshots.iter().flat_map(|(_, it)| &it.addresses)) {
         if let Some(address) = probable_proxy(&parts) {
             let remedy = match parts.iter().find_map(|part| part.header.as_ref()) {
                 Some(header) => format!(

@@ -3,14 +3,18 @@
 use tollgate_api::{ClusterWarning, PausedKey, WarningKind, duration};
 use tollgate_limit::Nanos;
 use tollgate_limit::text::grouped;
-use tollgate_wire::peer::health::{Closure, HealthReport, KeyLabel, Settlement};
+use tollgate_wire::peer::health::{Closure, HealthSnapshot, KeyLabel, Settlement};
 
 use super::{callers::policy_warning, group};
 
 /// The ends are on the clock of the first member.
-pub(super) fn pauses(reports: &[(String, HealthReport)]) -> Vec<PausedKey> {
-    let now_ms = reports.first().map_or(0, |(_, report)| report.unix_ms);
-    let keys = reports.iter().flat_map(|(_, report)| &report.closed_keys);
+pub(super) fn pauses(snapshots: &[(String, HealthSnapshot)]) -> Vec<PausedKey> {
+    let now_ms = snapshots
+        .first()
+        .map_or(0, |(_, snapshot)| snapshot.unix_ms);
+    let keys = snapshots
+        .iter()
+        .flat_map(|(_, snapshot)| &snapshot.closed_keys);
     let paused = keys.filter(|key| matches!(key.cause, Closure::Pause));
     let pauses = group(paused.map(|key| (&key.name, key.remaining_ms))).into_iter();
     let pauses = pauses.map(|(name, times)| {
@@ -26,8 +30,10 @@ pub(super) fn pauses(reports: &[(String, HealthReport)]) -> Vec<PausedKey> {
     pauses.collect()
 }
 
-pub(super) fn debts(reports: &[(String, HealthReport)]) -> Vec<ClusterWarning> {
-    let keys = reports.iter().flat_map(|(_, report)| &report.closed_keys);
+pub(super) fn debts(snapshots: &[(String, HealthSnapshot)]) -> Vec<ClusterWarning> {
+    let keys = snapshots
+        .iter()
+        .flat_map(|(_, snapshot)| &snapshot.closed_keys);
     let debts = keys.filter_map(|key| match &key.cause {
         Closure::Debt(settlement) => Some((&key.name, (settlement, key.remaining_ms))),
         Closure::Pause => None,

@@ -20,9 +20,9 @@ use tollgate_limit::{
     Action, CheckRequest, Counted, DecidedBy, Duty, Ending, Limit, Policies, Receipt, Rule, Subject,
 };
 use tollgate_node::Node;
-use tollgate_wire::peer::health::{HealthReport, MissedDuty};
+use tollgate_wire::peer::health::{HealthSnapshot, MissedDuty};
 
-use super::{Survey, health_report::MAX_ENTRIES, named_warning};
+use super::{Survey, health_snapshot::MAX_ENTRIES, named_warning};
 
 /// The checks that must miss a duty, on all members together.
 const MIN_MISSES: u64 = 5;
@@ -81,24 +81,28 @@ pub(crate) fn record_refund(node: &Node, request: &CheckRequest<'_>) {
     }
 }
 
-pub(crate) fn add_to_report(policies: &Policies, settings: &Settings, report: &mut HealthReport) {
+pub(crate) fn add_to_snapshot(
+    policies: &Policies,
+    settings: &Settings,
+    snapshot: &mut HealthSnapshot,
+) {
     let admitted: u64 = limits(policies)
         .map(|limit| limit.tally().allowed(DecidedBy::Owner))
         .sum();
     for limit in limits(policies) {
-        if takes_reports(limit) && limit.match_report().unmatched != Some(0) {
+        if takes_reports(limit) && limit.match_snapshot().unmatched != Some(0) {
             limit.duty(Duty::CheckPolicy).record_met();
         }
         for duty in Duty::ALL {
             let record = limit.duty(duty);
             let checks = weighted_misses(limit, duty, admitted);
             if record.is_met() {
-                report.met_duties.push(id(limit, duty));
+                snapshot.met_duties.push(id(limit, duty));
             } else if checks > 0
-                && report.missed_duties.len() < MAX_ENTRIES
+                && snapshot.missed_duties.len() < MAX_ENTRIES
                 && let Some((kind, message)) = describe(limit, duty, settings)
             {
-                report.missed_duties.push(MissedDuty {
+                snapshot.missed_duties.push(MissedDuty {
                     id: id(limit, duty),
                     checks,
                     policy: limit.policy().to_owned(),
@@ -150,7 +154,7 @@ pub(crate) fn has_unmet(policies: &Policies) -> bool {
 }
 
 /// Takes over what a leaving member has seen fulfilled.
-pub(crate) fn adopt(policies: &Policies, leaver: &HealthReport) {
+pub(crate) fn adopt(policies: &Policies, leaver: &HealthSnapshot) {
     for limit in limits(policies) {
         for duty in Duty::ALL {
             if leaver.met_duties.contains(&id(limit, duty)) {
@@ -161,23 +165,23 @@ pub(crate) fn adopt(policies: &Policies, leaver: &HealthReport) {
 }
 
 pub(super) fn unmet(survey: &Survey) -> Vec<ClusterWarning> {
-    let reports = || survey.reports.iter().map(|(_, report)| report);
-    let has_all_reports = !survey.is_busy && survey.silent.is_empty();
+    let snapshots = || survey.snapshots.iter().map(|(_, snapshot)| snapshot);
+    let has_all_snapshots = !survey.is_busy && survey.silent.is_empty();
     let mut met = BTreeSet::<u64>::new();
     let mut checks = BTreeMap::<u64, u64>::new();
-    for report in reports() {
-        met.extend(&report.met_duties);
+    for snapshot in snapshots() {
+        met.extend(&snapshot.met_duties);
     }
     let mut warned = BTreeSet::new();
     let mut warnings = Vec::new();
-    for missed in reports().flat_map(|report| &report.missed_duties) {
+    for missed in snapshots().flat_map(|snapshot| &snapshot.missed_duties) {
         let (name, message) = &missed.warning;
         let total = checks.entry(missed.id).or_default();
         *total = total.saturating_add(missed.checks);
         let needed = match WarningKind::from_name(name) {
             Some(WarningKind::DelaysIgnored | WarningKind::SettingsIgnored) => 1,
             // The member whose report is missing may be the one through which the duty is fulfilled.
-            _ if !has_all_reports || met.contains(&missed.id) => continue,
+            _ if !has_all_snapshots || met.contains(&missed.id) => continue,
             // Many checks have no tier, such as anonymous ones.
             Some(WarningKind::TierMissing) => Duty::MAX_MISSES.into(),
             Some(_) | None => MIN_MISSES,

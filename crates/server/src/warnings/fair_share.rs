@@ -3,14 +3,14 @@
 use tollgate_api::{ClusterWarning, WarningKind};
 use tollgate_limit::{FairShare, Limit, Policies};
 use tollgate_node::Node;
-use tollgate_wire::peer::health::HealthReport;
+use tollgate_wire::peer::health::HealthSnapshot;
 
 use super::{callers::policy_warning, group};
 
 /// A limit that has seen no tenant causes a warning after this many checks.
 const MIN_ANONYMOUS: u64 = 100;
 
-/// This node's part of [`HealthReport::anonymous_checks`].
+/// This node's part of [`HealthSnapshot::anonymous_checks`].
 pub(crate) fn anonymous_checks(policies: &Policies) -> Vec<(u64, Option<u64>)> {
     shared_limits(policies)
         .map(|(limit, share)| (limit.counters_id(), share.anonymous_checks()))
@@ -20,12 +20,12 @@ pub(crate) fn anonymous_checks(policies: &Policies) -> Vec<(u64, Option<u64>)> {
 /// The limits that act as plain buckets, because no check names a tenant.
 pub(crate) fn plain_buckets(
     node: &Node,
-    reports: &[(String, HealthReport)],
+    snapshots: &[(String, HealthSnapshot)],
 ) -> Vec<ClusterWarning> {
     let anonymous = group(
-        reports
+        snapshots
             .iter()
-            .flat_map(|(_, report)| &report.anonymous_checks)
+            .flat_map(|(_, snapshot)| &snapshot.anonymous_checks)
             .copied(),
     );
     let policies = node.policies();

@@ -1,17 +1,17 @@
-//! The reports are JSON as members send it, so these tests also pin its field names.
+//! The snapshots are JSON as members send it, so these tests also pin its field names.
 
 use serde_json::{Value, from_value, json};
 use tollgate_limit::Nanos;
 
 use super::{
-    HealthReport, Lifetime, Survey, UncheckedRequests, listener_certificate, policy_difference,
+    HealthSnapshot, Lifetime, Survey, UncheckedRequests, listener_certificate, policy_difference,
 };
 
-fn messages(reports: &[Value]) -> Vec<String> {
-    let reports = (1..).zip(reports);
-    let reports = reports.map(|(n, it)| (format!("n{n}"), from_value(it.clone()).unwrap()));
+fn messages(snapshots: &[Value]) -> Vec<String> {
+    let snapshots = (1..).zip(snapshots);
+    let snapshots = snapshots.map(|(n, it)| (format!("n{n}"), from_value(it.clone()).unwrap()));
     let survey = Survey {
-        reports: reports.collect(),
+        snapshots: snapshots.collect(),
         ..Survey::default()
     };
     let found = survey.into_warnings();
@@ -87,9 +87,9 @@ fn the_wrong_clock_is_named_even_by_its_own_node() {
 
 #[test]
 fn a_shared_problem_appears_once_after_more_urgent_ones() {
-    let report = json!({"problems": [["node", "full"], ["certificates", "bad on {members}"]], "down": [["n9", 130_000]]});
+    let snapshot = json!({"problems": [["node", "full"], ["certificates", "bad on {members}"]], "down": [["n9", 130_000]]});
     assert_eq!(
-        messages(&[report.clone(), json!({}), report]),
+        messages(&[snapshot.clone(), json!({}), snapshot]),
         [
             "member n9 went down without leaving, 2 min ago",
             "full (reported by n1, n3)",
@@ -128,18 +128,18 @@ fn unchecked_requests_add_up_until_ten_minutes_pass_without_a_report() {
         if reported > 0 {
             unchecked.add(now, reported);
         }
-        let mut report = HealthReport::default();
-        unchecked.add_to_report(now, &mut report);
-        assert_eq!(json!(report)["unchecked"], shown, "minute {minute}");
+        let mut snapshot = HealthSnapshot::default();
+        unchecked.add_to_snapshot(now, &mut snapshot);
+        assert_eq!(json!(snapshot)["unchecked"], shown, "minute {minute}");
     }
     assert_eq!(unchecked.total(), 8);
 }
 
 #[test]
 fn a_kind_of_a_later_release_is_listed_first() {
-    let report = json!({"problems": [["node", "known"], ["unheard_of", "new"]]});
+    let snapshot = json!({"problems": [["node", "known"], ["unheard_of", "new"]]});
     assert_eq!(
-        messages(&[report]),
+        messages(&[snapshot]),
         ["new (reported by n1)", "known (reported by n1)"]
     );
 }
@@ -157,17 +157,17 @@ fn only_members_of_one_release_are_compared() {
 
 #[test]
 fn an_attribute_or_a_match_on_any_member_ends_the_warning_of_an_unmatched_limit() {
-    let report = |never_sent: &[&str]| json!({"unmatched": [{"counters_id": 7, "policy": "p", "name": "l", "checks": 100, "never_sent": never_sent}]});
+    let snapshot = |never_sent: &[&str]| json!({"unmatched": [{"counters_id": 7, "policy": "p", "name": "l", "checks": 100, "never_sent": never_sent}]});
     assert_eq!(
-        messages(&[report(&["a", "b"]), report(&["b"])]),
+        messages(&[snapshot(&["a", "b"]), snapshot(&["b"])]),
         ["limit p/l has matched 0 of 200 checks, because none had `b`"]
     );
     for other in [
-        report(&["b"]),
+        snapshot(&["b"]),
         json!({"only_matched": [7]}),
         json!({"applied": [7]}),
     ] {
-        assert_eq!(messages(&[report(&["a"]), other]), [""; 0]);
+        assert_eq!(messages(&[snapshot(&["a"]), other]), [""; 0]);
     }
 }
 
@@ -196,9 +196,10 @@ fn a_listener_certificate_warns_only_once_its_renewal_is_overdue() {
 #[test]
 fn a_large_cluster_gets_advice_and_a_full_one_a_warning() {
     for (members, expected) in [(120, (0, 0)), (121, (1, 0)), (999, (1, 0)), (1000, (0, 1))] {
-        let reports = (0..members).map(|number| (format!("n{number}"), HealthReport::default()));
+        let snapshots =
+            (0..members).map(|number| (format!("n{number}"), HealthSnapshot::default()));
         let survey = Survey {
-            reports: reports.collect(),
+            snapshots: snapshots.collect(),
             ..Survey::default()
         };
         let found = survey.into_warnings();

@@ -3,7 +3,7 @@
 use tollgate_api::{ClusterWarning, WarningKind};
 use tollgate_limit::Nanos;
 
-use super::{HealthReport, MINUTE_MS, names, warning};
+use super::{HealthSnapshot, MINUTE_MS, names, warning};
 
 /// How long the warning lasts after the last report.
 const DURATION: Nanos = Nanos::from_millis(10 * MINUTE_MS);
@@ -31,22 +31,24 @@ impl UncheckedRequests {
         self.total
     }
 
-    pub(crate) fn add_to_report(&self, now: Nanos, report: &mut HealthReport) {
+    pub(crate) fn add_to_snapshot(&self, now: Nanos, snapshot: &mut HealthSnapshot) {
         if now < self.warning_end {
-            report.unchecked = self.recent;
+            snapshot.unchecked = self.recent;
         }
     }
 }
 
 /// One warning with the sum of all members.
-pub(super) fn sum(reports: &[(String, HealthReport)]) -> Option<ClusterWarning> {
-    let counts = reports.iter().map(|(_, report)| report.unchecked);
+pub(super) fn sum(snapshots: &[(String, HealthSnapshot)]) -> Option<ClusterWarning> {
+    let counts = snapshots.iter().map(|(_, snapshot)| snapshot.unchecked);
     let requests = match counts.fold(0, u64::saturating_add) {
         0 => return None,
         1 => "1 request".to_owned(),
         count => format!("{count} requests"),
     };
-    let reporting = reports.iter().filter(|(_, report)| report.unchecked > 0);
+    let reporting = snapshots
+        .iter()
+        .filter(|(_, snapshot)| snapshot.unchecked > 0);
     let ids: Vec<_> = reporting.map(|(id, _)| id.as_str()).collect();
     let message = format!(
         "applications admitted {requests} unchecked, because no node decided (reported to \

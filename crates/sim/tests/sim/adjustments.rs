@@ -278,7 +278,7 @@ fn permits_granted_by_fallback_are_released_on_the_granting_node() {
         network.heal_all();
         sleep(Duration::from_secs(10)).await;
         assert_eq!(cluster.used(OTHER, "job", &job).await, 1);
-        assert_eq!(other.report().lost_adjustments, 0);
+        assert_eq!(other.snapshot().lost_adjustments, 0);
     });
 }
 
@@ -321,9 +321,9 @@ fn the_refund_of_a_fallback_is_reported_as_lost_only_if_its_node_has_not_left() 
             sleep(Duration::from_secs(if has_left { 2 } else { 20 })).await;
             assert_eq!(cluster.used(OTHER, "user", &user).await, 0);
             // An absent node may still return with the charge.
-            assert_eq!(other.report().lost_adjustments, 0);
+            assert_eq!(other.snapshot().lost_adjustments, 0);
             sleep(Duration::from_secs(285)).await;
-            assert_eq!(other.report().lost_adjustments, u64::from(!has_left));
+            assert_eq!(other.snapshot().lost_adjustments, u64::from(!has_left));
         });
     }
 }

@@ -30,7 +30,7 @@ fn a_check_whose_reply_is_lost_is_sent_again_and_decided_once() {
         let cluster = Cluster::start(simulation, NODES, PATIENT).await;
         let key = cluster.key_of(OWNER).await;
         let owner = &cluster.nodes[OWNER];
-        let before = owner.report().counters;
+        let before = owner.snapshot().counters;
 
         network.block(cluster.address(OWNER), cluster.address(ENTRY));
         let asked = tokio::spawn({
@@ -38,7 +38,7 @@ fn a_check_whose_reply_is_lost_is_sent_again_and_decided_once() {
             async move { check(&entry, &key).await }
         });
         wait_until("the owner decides", || {
-            owner.report().counters.decided_for_peers.value() > before.decided_for_peers.value()
+            owner.snapshot().counters.decided_for_peers.value() > before.decided_for_peers.value()
         })
         .await;
         wait_until("the entry node closes the connection", || {
@@ -61,7 +61,7 @@ fn a_check_whose_reply_is_lost_is_sent_again_and_decided_once() {
             (limit.decider.reported(), limit.degraded),
             (DecidedBy::Owner, false)
         );
-        let after = owner.report().counters;
+        let after = owner.snapshot().counters;
         assert_eq!(
             after.repeated.value(),
             before.repeated.value() + 1,

@@ -347,7 +347,7 @@ fn a_refund_that_may_take_later_charges_raises_one_warning() {
         sleep(8 * SECOND).await;
         one(&roles.entry, counter.refund(4)).await;
         sleep(5 * SECOND).await;
-        assert_eq!(roles.owner.report().lost_adjustments, 1);
+        assert_eq!(roles.owner.snapshot().lost_adjustments, 1);
     });
 }
 

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::{task::JoinSet, time::sleep};
-use tollgate_cluster::report::TimeoutAdvice;
+use tollgate_cluster::snapshot::TimeoutAdvice;
 use tollgate_limit::{CallerTimeout, DecidedBy, Decision};
 use tollgate_node::{Node, Timeouts};
 use tollgate_sim::{LinkConditions, Simulation, rig::Seat};

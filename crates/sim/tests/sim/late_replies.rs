@@ -65,19 +65,19 @@ fn ask_while_replies_are_late(
             network.block_both(entry_address, standby_address);
         }
 
-        let decided = owner.report().counters.decided_for_peers.value();
-        let rollbacks = owner.report().counters.rollbacks.value();
+        let decided = owner.snapshot().counters.decided_for_peers.value();
+        let rollbacks = owner.snapshot().counters.rollbacks.value();
         let decision = check(entry, &key).await;
         network.heal_all();
         wait_until("the owner decides", || {
-            owner.report().counters.decided_for_peers.value() > decided
+            owner.snapshot().counters.decided_for_peers.value() > decided
         })
         .await;
         sleep(Duration::from_secs(4)).await;
         let [limit] = &*decision.limits else {
             panic!("{decision:?}")
         };
-        let rollbacks = owner.report().counters.rollbacks.value() - rollbacks;
+        let rollbacks = owner.snapshot().counters.rollbacks.value() - rollbacks;
         let has_charged = used_before < LIMIT_UNITS && limit.decider.reported() != DecidedBy::Owner;
         assert_eq!(rollbacks, u64::from(has_charged), "rolled back once");
         let used = cluster.counter(OWNER, &key).await.verdict.used;

@@ -88,7 +88,7 @@ fn calls_that_waited_through_a_stall_are_settled_and_released_at_another_node() 
             let stall = Fault::Stall(process, Duration::from_millis(stall_ms));
             let audit = audit(&rig, &entries, stall, jobs.collect()).await;
             let by_fallback =
-                entries[2].node.report().degraded_decisions[Cause::Fallback as usize].1;
+                entries[2].node.snapshot().degraded_decisions[Cause::Fallback as usize].1;
             assert!(by_fallback > 0 || stall_ms == 7_000);
             audit
         });
@@ -262,7 +262,7 @@ async fn audit(rig: &Rig, entries: &[Entry], fault: Fault<'_>, jobs: Vec<Job>) -
     }
     let has_warned = entries
         .iter()
-        .any(|it| it.node.report().lost_adjustments > 0);
+        .any(|it| it.node.snapshot().lost_adjustments > 0);
     Audit {
         fault,
         refused: jobs.iter().filter(|job| job.units.is_none()).count(),

@@ -128,7 +128,7 @@ fn every_change_is_replicated_within_250_ms() {
             let replicas = || {
                 cluster.nodes[1..]
                     .iter()
-                    .map(|node| node.report().store.remote)
+                    .map(|node| node.snapshot().store.remote)
                     .sum::<u64>()
             };
             let start = entry.now();

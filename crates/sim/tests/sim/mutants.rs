@@ -429,7 +429,7 @@ fn a_charge_whose_reply_is_late_is_rolled_back() {
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn the_owner_counts_what_a_fallback_admitted() {
-    assert_caught(NodeMutant::FallbackNotReported, 2, async |it| {
+    assert_caught(NodeMutant::FallbackNotBackfilled, 2, async |it| {
         it.log_in_by_fallback().await;
         sleep(4 * PROPAGATION).await;
         it.log_in().await.limits[0].verdict.used
@@ -452,7 +452,7 @@ fn a_receipt_is_redeemed_once() {
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
 fn a_failure_of_a_check_decided_by_fallback_counts_once_towards_a_ban() {
-    assert_caught(NodeMutant::FailuresReportedTwice, true, async |it| {
+    assert_caught(NodeMutant::FailuresBackfilledTwice, true, async |it| {
         let attempt = it.log_in_by_fallback().await;
         // The links recover in this time, but the share is not reported yet.
         sleep(500 * TICK).await;

@@ -534,7 +534,7 @@ fn checks_are_degraded_while_the_disk_is_read_and_count_afterwards() {
         cluster.kill([1]).await;
         disk.set_read_time(Duration::ZERO);
         cluster.start([1]).await;
-        let keys = cluster.entry().report().store.keys;
+        let keys = cluster.entry().snapshot().store.keys;
         assert_eq!(keys, counters().count() as u64 + 1);
         cluster.count_to(3).await;
         assert_eq!(cluster.used("hour", 0).await, 1);

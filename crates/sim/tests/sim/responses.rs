@@ -89,7 +89,7 @@ async fn flood(rig: &Rig, values: Values<'_>, call: Call) -> u64 {
     let forwarded = || -> u64 {
         let nodes = rig.nodes().into_iter();
         nodes
-            .map(|(_, node)| node.report().counters.decided_for_peers.value())
+            .map(|(_, node)| node.snapshot().counters.decided_for_peers.value())
             .sum()
     };
     let before = forwarded();

@@ -171,7 +171,7 @@ fn size(rig: &Rig) -> Size {
     let stats: Vec<StoreStats> = rig
         .nodes()
         .iter()
-        .map(|(_, it)| it.report().store)
+        .map(|(_, it)| it.snapshot().store)
         .collect();
     for stats in &stats {
         assert_eq!(stats.evicted + stats.evicted_at_limit + stats.refused, 0);

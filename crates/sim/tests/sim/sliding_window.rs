@@ -266,7 +266,7 @@ fn wait_of(decision: &Decision) -> Duration {
 fn forwarded(rig: &Rig) -> u64 {
     let nodes = rig.nodes().into_iter();
     nodes
-        .map(|(_, node)| node.report().counters.decided_for_peers.value())
+        .map(|(_, node)| node.snapshot().counters.decided_for_peers.value())
         .sum()
 }
 

@@ -253,13 +253,13 @@ fn a_day_of_settlements_and_hourly_floods_is_exact_in_level_memory() {
             cluster.used.clear();
             let mut bytes = 0;
             for (_, node) in cluster.rig.nodes() {
-                let store = node.report().store;
+                let store = node.snapshot().store;
                 assert!(
                     store.evicted > 0 && store.bytes <= store.max_bytes,
                     "{store:?}"
                 );
-                assert_eq!(node.report().receipts.forgotten, 0);
-                bytes += node.report().receipts.bytes;
+                assert_eq!(node.snapshot().receipts.forgotten, 0);
+                bytes += node.snapshot().receipts.bytes;
             }
             println!("hour {hour}: {bytes} bytes of used receipts");
             receipt_bytes.push(bytes);

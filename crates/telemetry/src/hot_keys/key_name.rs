@@ -11,7 +11,7 @@ const MAX_ATTRIBUTE_BYTES: usize = 2_048;
 /// The most attributes of other keys that are reported with a refused key.
 const MAX_OTHER_ATTRIBUTES: usize = 4;
 
-/// What a report says about a key.
+/// What a snapshot says about a key.
 #[derive(Clone, Debug, Default)]
 pub(super) struct KeyName {
     /// The key for display, such as `user=alice, path=/search`.

@@ -124,7 +124,7 @@ impl Refusals {
         &mut entry.description
     }
 
-    /// Ends the current slice if it is over, and drops the slices that no report can cover.
+    /// Ends the current slice if it is over, and drops the slices that no snapshot can cover.
     pub(super) fn expire(&mut self, now: Nanos) {
         if let Some(Slice {
             started_at,

@@ -91,7 +91,7 @@ fn a_key_is_named_once_while_it_is_in_the_sketch() {
 
 /// The name, checks and refusals of each reported key.
 fn counts(node: &Node, now: Nanos) -> Vec<(String, u64, u64)> {
-    let keys = node.hot.report(now).keys.into_iter();
+    let keys = node.hot.snapshot(now).keys.into_iter();
     keys.map(|key| (key.name, key.checks, key.refused))
         .collect()
 }
@@ -118,7 +118,7 @@ fn a_first_check_counts_for_as_long_as_its_period() {
     let start = START;
     let after = |periods: u64| start.saturating_add(Nanos::new(periods * PERIOD.as_nanos()));
     check(node, start, "ann");
-    // A report also begins the next period.
+    // A snapshot also begins the next period.
     assert_eq!(counts(node, after(1)), []);
     check(node, start, "ann");
     assert_eq!(counts(node, after(1)), [("user=ann".to_owned(), 2, 0)]);
@@ -136,7 +136,7 @@ fn keys_that_never_recur_raise_the_stride() {
         check(node, now, &user.to_string());
     }
     assert_eq!(hot.stride.load(Ordering::Relaxed), 2);
-    hot.report(now.saturating_add(PERIOD));
+    hot.snapshot(now.saturating_add(PERIOD));
     assert_eq!(hot.stride.load(Ordering::Relaxed), 2);
 }
 
@@ -149,7 +149,7 @@ fn a_remembered_refusal_does_not_keep_a_replaced_limit() {
     let replaced = Arc::downgrade(&hot.rank(now).keys[0].limit);
     drop(policies);
     let later = now.saturating_add(Nanos::from_millis(60_000));
-    assert!(hot.report(later).keys.is_empty());
+    assert!(hot.snapshot(later).keys.is_empty());
     let refused = hot.most_refused(later, later, RefusalKind::Enforced);
     assert_eq!(refused[0].key.name, "user=refused");
     assert_eq!(replaced.strong_count(), 0);

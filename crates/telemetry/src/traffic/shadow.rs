@@ -3,7 +3,9 @@
 //! A limit's day of shadow refusals takes at most 8 KiB, and so does its hour of enforced ones.
 
 use tollgate_limit::{Nanos, Tally};
-use tollgate_wire::peer::{CheckCounts, LimitCounts, PeriodReport, ShadowReport, TrafficReport};
+use tollgate_wire::peer::{
+    CheckCounts, LimitCounts, PeriodSnapshot, ShadowSnapshot, TrafficSnapshot,
+};
 
 use super::{DAY, History, LIMIT_INTERVAL, RECENT, Sample, Traffic, keep_busiest};
 use crate::hot_keys::RefusalKind;
@@ -65,19 +67,19 @@ impl RefusalsByMode {
     }
 }
 
-/// Separates the refusals of `both`, a report of the last `span`.
-pub(super) fn report(
+/// Separates the refusals of `both`, a snapshot of the last `span`.
+pub(super) fn snapshot(
     traffic: &Traffic,
     at: Nanos,
     span: Nanos,
-    both: &TrafficReport,
-) -> ShadowReport {
-    let period = |refused| PeriodReport {
+    both: &TrafficSnapshot,
+) -> ShadowSnapshot {
+    let period = |refused| PeriodSnapshot {
         refused,
-        ..PeriodReport::default()
+        ..PeriodSnapshot::default()
     };
     let mut enforced = both.clone();
-    let mut would_refuse = TrafficReport::default();
+    let mut would_refuse = TrafficSnapshot::default();
     let histories = traffic.histories.lock();
     let checks = histories
         .would_refuse
@@ -126,7 +128,7 @@ pub(super) fn report(
         enforced.period = period(keys);
         enforced
     });
-    ShadowReport {
+    ShadowSnapshot {
         would_refuse,
         enforced,
     }

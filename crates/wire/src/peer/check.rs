@@ -6,7 +6,7 @@ use tollgate_limit::{Cost, KeyHash, Mode};
 use crate::{codec::CodecError, identity::BootId};
 
 /// The most limits in one forwarded check.
-pub const MAX_ASKS: usize = 64;
+pub const MAX_PEER_REQUESTS: usize = 64;
 
 /// The header of a check; its requests follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub struct CheckHead {
     /// Whether other owners decide the check's other limits, so that its charge may be rolled back.
     /// Ignored for a peek.
     pub is_provisional: bool,
-    /// How many requests follow, 1 to [`MAX_ASKS`].
+    /// How many requests follow, 1 to [`MAX_PEER_REQUESTS`].
     pub requests: u8,
     /// The role in which the receiver is addressed.
     pub route: Route,

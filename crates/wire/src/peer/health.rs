@@ -15,7 +15,7 @@ pub use self::finding::{Finding, MEMBERS, WarningKind};
 
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
-pub struct HealthReport {
+pub struct HealthSnapshot {
     /// The kind and the text of each problem that the member finds by itself.
     pub problems: Vec<(String, String)>,
     /// The same for the advice `degraded`.
@@ -172,7 +172,7 @@ pub struct Addresses {
     pub balancers: Vec<IpAddr>,
 }
 
-impl HealthReport {
+impl HealthSnapshot {
     /// Adds each finding to the list in which 0.11.0 expects its kind.
     pub fn add(&mut self, findings: impl IntoIterator<Item = Finding>) {
         for Finding { kind, text } in findings {
@@ -206,21 +206,21 @@ impl HealthReport {
 
 #[cfg(test)]
 mod tests {
-    use super::{HealthReport, WarningKind};
+    use super::{HealthSnapshot, WarningKind};
 
     #[test]
     fn each_kind_goes_to_the_list_in_which_members_expect_it() {
         use WarningKind::{CountsDiscarded, Degraded, Node, NotDurable, QuotaMemory};
-        let mut report = HealthReport::default();
+        let mut snapshot = HealthSnapshot::default();
         let kinds = [Node, QuotaMemory, Degraded, NotDurable, CountsDiscarded];
-        report.add(kinds.map(|kind| kind.finding(String::new())));
+        snapshot.add(kinds.map(|kind| kind.finding(String::new())));
         let names = |list: Vec<(String, String)>| -> Vec<_> {
             list.into_iter().map(|(kind, _)| kind).collect()
         };
-        assert_eq!(names(report.problems), ["node", "quota_memory"]);
-        assert_eq!(names(report.advice), ["degraded"]);
+        assert_eq!(names(snapshot.problems), ["node", "quota_memory"]);
+        assert_eq!(names(snapshot.advice), ["degraded"]);
         assert_eq!(
-            names(report.open_advice),
+            names(snapshot.open_advice),
             ["not_durable", "counts_discarded"]
         );
     }

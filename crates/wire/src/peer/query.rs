@@ -13,9 +13,9 @@ use serde::{
 use tollgate_limit::KeyHash;
 
 use super::{
-    TrafficReport,
+    TrafficSnapshot,
     as_tuple::{self, AsTuple as _},
-    sharing::TenantReport,
+    sharing::TenantSnapshot,
     tag,
 };
 use crate::codec::{self, CodecError};
@@ -56,14 +56,14 @@ pub enum Query {
 /// The reply to the [`Query`] of the same name. Only append variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueryReply {
-    /// A [`HealthReport`](super::health::HealthReport) as JSON, so that releases can add fields.
+    /// A [`HealthSnapshot`](super::health::HealthSnapshot) as JSON, so that releases can add fields.
     Health(String),
     /// A JSON array, or `null` if the member keeps no events.
     Events(String),
     /// A JSON object.
     Tap(String),
-    Traffic(Box<TrafficReport>),
-    Tenants(TenantReport),
+    Traffic(Box<TrafficSnapshot>),
+    Tenants(TenantSnapshot),
     /// In the order of the query.
     Refusals(Vec<KeyRefusals>),
     /// Each alias that the member knows, and its counter's key.
@@ -103,7 +103,7 @@ impl Query {
 }
 
 impl QueryReply {
-    /// Appends the reply to a body. A traffic report loses its shadow report if very long keys make both too large.
+    /// Appends the reply to a body. A traffic snapshot loses its shadow snapshot if very long keys make both too large.
     ///
     /// # Errors
     /// [`CodecError::TooLarge`] if it does not fit into a frame; part of it may have been appended.
@@ -114,8 +114,8 @@ impl QueryReply {
         let start = body.len();
         let written = codec::put(body, &(tag::QUERY, &self));
         if written.is_err()
-            && let Self::Traffic(report) = &mut self
-            && report.shadow.take().is_some()
+            && let Self::Traffic(snapshot) = &mut self
+            && snapshot.shadow.take().is_some()
         {
             body.truncate(start);
             return self.put(body);

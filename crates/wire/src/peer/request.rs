@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use tollgate_limit::{Change, KeyHash, Mode, Nanos, Rule, Tenants, TraceContext, UseCorrection};
 
 use super::{
-    CheckHead, MAX_ASKS, MemberStatus, PeerRequest, Query, Route, StateMessage,
+    CheckHead, MAX_PEER_REQUESTS, MemberStatus, PeerRequest, Query, Route, StateMessage,
     as_tuple::AsTuple as _, sharing, tag,
 };
 use crate::{
@@ -447,7 +447,7 @@ fn check_head(
     (budget_micros, mode, requests): (u32, RawMode, u8),
     route: Route,
 ) -> Result<Option<Request>, CodecError> {
-    if requests == 0 || usize::from(requests) > MAX_ASKS {
+    if requests == 0 || usize::from(requests) > MAX_PEER_REQUESTS {
         return Err(CodecError::Malformed);
     }
     Ok(Some(Request::Check(CheckHead {

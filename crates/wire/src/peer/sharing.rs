@@ -4,14 +4,14 @@ use serde::{Deserialize, Serialize};
 use tollgate_limit::{KeyHash, SharedBucket, Tenant, TenantShare, Tenants};
 
 use super::{
-    MAX_ASKS,
+    MAX_PEER_REQUESTS,
     as_tuple::{self, AsTuple},
 };
 use crate::codec::{self, CodecError};
 
 /// What one member knows of tenants. Owners know their shares and buckets, and entry nodes their names and refusals.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TenantReport {
+pub struct TenantSnapshot {
     #[serde(with = "as_tuple")]
     pub shares: Vec<TenantShare>,
     pub names: Vec<TenantName>,
@@ -35,14 +35,14 @@ pub struct TenantName {
     pub tenant_text: String,
 }
 
-impl TenantReport {
+impl TenantSnapshot {
     pub const MAX_BUCKETS: usize = 20;
     pub const TENANTS_PER_BUCKET: usize = 20;
     pub const MAX_NAMES: usize = 512;
 }
 
 pub(super) fn put_tenants(body: &mut Vec<u8>, tenants: &Tenants) -> Result<(), CodecError> {
-    codec::put_list(body, MAX_ASKS, tenants, |body, tenant| {
+    codec::put_list(body, MAX_PEER_REQUESTS, tenants, |body, tenant| {
         codec::put(body, &tenant.as_ref().map(Tenant::to_tuple))
     })
 }
@@ -50,7 +50,7 @@ pub(super) fn put_tenants(body: &mut Vec<u8>, tenants: &Tenants) -> Result<(), C
 /// Unlike `codec::take_list`, this does not allocate for a typical check.
 pub(super) fn take_tenants(body: &mut &[u8]) -> Result<Tenants, CodecError> {
     let count: usize = codec::take(body)?;
-    if count > MAX_ASKS {
+    if count > MAX_PEER_REQUESTS {
         return Err(CodecError::Malformed);
     }
     let mut tenants = Tenants::new();

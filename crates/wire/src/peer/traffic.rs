@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// The checks that one node has received from its callers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TrafficReport {
+pub struct TrafficSnapshot {
     /// How long the node has been running.
     pub uptime_ms: u64,
     /// The checks in each of [`STEPS`](Self::STEPS) complete steps, oldest first, and then in the current step.
@@ -19,23 +19,23 @@ pub struct TrafficReport {
     pub keys_ms: u64,
     /// The most frequent and the most refused keys.
     pub keys: Vec<KeyCounts>,
-    pub period: PeriodReport,
-    /// `None` within a [`ShadowReport`], and if it does not fit in the frame.
-    pub shadow: Option<Box<ShadowReport>>,
+    pub period: PeriodSnapshot,
+    /// `None` within a [`ShadowSnapshot`], and if it does not fit in the frame.
+    pub shadow: Option<Box<ShadowSnapshot>>,
 }
 
-/// Separates the refusals in shadow mode from the enforced ones. The limits and keys of a [`TrafficReport`] have their sum.
+/// Separates the refusals in shadow mode from the enforced ones. The limits and keys of a [`TrafficSnapshot`] have their sum.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShadowReport {
+pub struct ShadowSnapshot {
     /// Only the refusals in shadow mode. Its history is one step of a day.
-    pub would_refuse: TrafficReport,
+    pub would_refuse: TrafficSnapshot,
     /// The limits and keys with only their enforced refusals; `None` if there were no others.
-    pub enforced: Option<TrafficReport>,
+    pub enforced: Option<TrafficSnapshot>,
 }
 
-/// The refused keys and the skipped limits during the history of a [`TrafficReport`].
+/// The refused keys and the skipped limits during the history of a [`TrafficSnapshot`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PeriodReport {
+pub struct PeriodSnapshot {
     /// Most refused first.
     pub refused: Vec<RefusedKey>,
     /// The checks that skipped a limit, because they lacked an attribute.
@@ -108,17 +108,17 @@ pub struct KeyCounts {
     pub refused: u64,
 }
 
-impl TrafficReport {
+impl TrafficSnapshot {
     /// The number of complete steps in a history.
     pub const STEPS: u32 = 60;
-    /// The most limits in a report.
+    /// The most limits in a snapshot.
     pub const MAX_LIMITS: usize = 1_000;
-    /// The most keys in a report.
+    /// The most keys in a snapshot.
     pub const MAX_KEYS: usize = 80;
 }
 
-impl PeriodReport {
-    /// The most refused keys in a report.
+impl PeriodSnapshot {
+    /// The most refused keys in a snapshot.
     pub const MAX_KEYS: usize = 40;
 }
 

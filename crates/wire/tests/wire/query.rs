@@ -2,10 +2,10 @@
 
 use tollgate_limit::{KeyHash, SharedBucket, TenantShare};
 use tollgate_wire::peer::{
-    CheckCounts, KeyCounts, KeyRefusals, LimitChecks, LimitCounts, PeriodReport, Query, QueryReply,
-    RefusedKey, Reply, Request, ShadowReport, TrafficReport, is_unknown_request, put_reply,
-    put_request, read_request,
-    sharing::{TenantName, TenantReport},
+    CheckCounts, KeyCounts, KeyRefusals, LimitChecks, LimitCounts, PeriodSnapshot, Query,
+    QueryReply, RefusedKey, Reply, Request, ShadowSnapshot, TrafficSnapshot, is_unknown_request,
+    put_reply, put_request, read_request,
+    sharing::{TenantName, TenantSnapshot},
 };
 
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
 const KEY: KeyHash = KeyHash::from_halves(1, 2);
 const KEY_COUNTS: &str = "0170 016c 01 016e 01 0161 0162 01 0174 0175 07 08";
 
-fn traffic() -> TrafficReport {
+fn traffic() -> TrafficSnapshot {
     let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
     let (policy, name) = pair("p", "l");
     let key = KeyCounts {
@@ -29,7 +29,7 @@ fn traffic() -> TrafficReport {
         checks: 7,
         refused: 8,
     };
-    TrafficReport {
+    TrafficSnapshot {
         uptime_ms: 1,
         history: vec![CheckCounts::new(7, 8, 9)],
         recent_ms: 2,
@@ -42,7 +42,7 @@ fn traffic() -> TrafficReport {
         }],
         keys_ms: 3,
         keys: vec![key.clone()],
-        period: PeriodReport {
+        period: PeriodSnapshot {
             refused: vec![RefusedKey {
                 key,
                 idle_ms: 9,
@@ -59,17 +59,17 @@ fn traffic() -> TrafficReport {
     }
 }
 
-fn with_shadow(report: TrafficReport) -> QueryReply {
-    let shadow = Some(Box::new(ShadowReport {
-        would_refuse: report.clone(),
-        enforced: Some(report.clone()),
+fn with_shadow(snapshot: TrafficSnapshot) -> QueryReply {
+    let shadow = Some(Box::new(ShadowSnapshot {
+        would_refuse: snapshot.clone(),
+        enforced: Some(snapshot.clone()),
     }));
-    QueryReply::Traffic(Box::new(TrafficReport { shadow, ..report }))
+    QueryReply::Traffic(Box::new(TrafficSnapshot { shadow, ..snapshot }))
 }
 
-fn tenants() -> TenantReport {
+fn tenants() -> TenantSnapshot {
     let [policy, limit, key_text, tenant_text] = ["p", "l", "", "t"].map(str::to_owned);
-    TenantReport {
+    TenantSnapshot {
         shares: vec![TenantShare {
             key: KEY,
             tenant: TENANT,
@@ -120,7 +120,7 @@ fn queries_keep_their_bytes() {
 
 #[test]
 fn replies_keep_their_bytes_and_reject_any_other_length() {
-    let report = format!(
+    let snapshot = format!(
         "01 01 070809 02 040506 01 0170 016c 010203 040506 03 01 {KEY_COUNTS} \
          01 {KEY_COUNTS} 09 01 0163 0164 01 0170 016c 03 00"
     );
@@ -135,7 +135,7 @@ fn replies_keep_their_bytes_and_reject_any_other_length() {
         (QueryReply::Tap("{}".to_owned()), "31 02 027b7d"),
         (
             with_shadow(traffic()),
-            &format!("31 03 {report} 01 {report} 00 01 {report} 00"),
+            &format!("31 03 {snapshot} 01 {snapshot} 00 01 {snapshot} 00"),
         ),
         (
             QueryReply::Tenants(tenants()),
@@ -184,21 +184,21 @@ fn the_keys_of_a_query_are_bounded() {
 
 #[test]
 fn a_shadow_report_that_does_not_fit_is_left_out() {
-    let mut report = traffic();
-    report.keys[0].name = "n".repeat(400_000);
+    let mut snapshot = traffic();
+    snapshot.keys[0].name = "n".repeat(400_000);
     let mut body = Vec::new();
-    with_shadow(report.clone()).put(&mut body).unwrap();
-    assert!(QueryReply::read(&body) == Ok(Some(QueryReply::Traffic(Box::new(report)))));
+    with_shadow(snapshot.clone()).put(&mut body).unwrap();
+    assert!(QueryReply::read(&body) == Ok(Some(QueryReply::Traffic(Box::new(snapshot)))));
 }
 
 #[test]
 fn a_frame_full_of_small_numbers_is_readable() {
-    let report = TrafficReport {
+    let snapshot = TrafficSnapshot {
         history: vec![CheckCounts::default(); 300_000],
-        ..TrafficReport::default()
+        ..TrafficSnapshot::default()
     };
     let mut body = Vec::new();
-    QueryReply::Traffic(Box::new(report))
+    QueryReply::Traffic(Box::new(snapshot))
         .put(&mut body)
         .unwrap();
     assert!(QueryReply::read(&body).is_ok_and(|reply| reply.is_some()));

@@ -188,7 +188,7 @@ pub(crate) fn orders() -> Vec<Order> {
         Order::Take(slots()),
         Order::Acked(slots()),
         Order::Offer(slots()),
-        Order::Report { number, series },
+        Order::Backfill { number, series },
     ]
 }
 
@@ -197,7 +197,7 @@ pub(crate) fn deliveries() -> Vec<Delivery> {
         Delivery::Batch(series()),
         Delivery::ReplicaComplete(slots()),
         Delivery::Final(slots()),
-        Delivery::Reported(300),
+        Delivery::Backfilled(300),
     ]
 }
 

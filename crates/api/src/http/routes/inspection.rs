@@ -10,7 +10,7 @@ use axum::{
 };
 use http::Uri;
 use tollgate_limit::Policy;
-use tollgate_wire::peer::TrafficReport;
+use tollgate_wire::peer::TrafficSnapshot;
 
 use super::{keys::AttributeQuery, overrides::json_response};
 use crate::{
@@ -45,13 +45,13 @@ pub(super) async fn cluster_traffic<L: Limiter, O: Operator>(
 ) -> Response {
     let scope = caller.scope();
     let body = async {
-        let step_ms = period_ms(&uri)? / TrafficReport::STEPS;
+        let step_ms = period_ms(&uri)? / TrafficSnapshot::STEPS;
         let operator = &shared.operator;
         let now_ms = operator.unix_ms();
         let lag_ms = u32::try_from(now_ms % u64::from(step_ms)).unwrap_or(0);
         let mut gathered = operator.cluster_traffic(step_ms, lag_ms).await;
-        for report in gathered.iter_mut().filter_map(|(_, it)| it.as_mut().ok()) {
-            restrict(report, scope);
+        for snapshot in gathered.iter_mut().filter_map(|(_, it)| it.as_mut().ok()) {
+            restrict(snapshot, scope);
         }
         Ok(to_json(&ClusterTrafficBody::new(
             &gathered,
@@ -63,15 +63,15 @@ pub(super) async fn cluster_traffic<L: Limiter, O: Operator>(
 }
 
 /// Removes the limits and keys of other policies. The totals stay, because members do not keep them by policy.
-fn restrict(report: &mut TrafficReport, scope: Scope<'_>) {
-    report.limits.retain(|it| scope.contains(&it.policy));
-    report.keys.retain(|it| scope.contains(&it.policy));
-    if let Some(shadow) = &mut report.shadow {
+fn restrict(snapshot: &mut TrafficSnapshot, scope: Scope<'_>) {
+    snapshot.limits.retain(|it| scope.contains(&it.policy));
+    snapshot.keys.retain(|it| scope.contains(&it.policy));
+    if let Some(shadow) = &mut snapshot.shadow {
         for part in shadow.enforced.iter_mut().chain([&mut shadow.would_refuse]) {
             restrict(part, scope);
         }
     }
-    let period = &mut report.period;
+    let period = &mut snapshot.period;
     period.refused.retain(|it| scope.contains(&it.key.policy));
     period.remote.retain(|it| scope.contains(&it.policy));
     period.skipped.retain(|it| scope.contains(&it.policy));
@@ -147,8 +147,8 @@ pub(super) async fn cluster_tenants<L: Limiter, O: Operator>(
     State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
 ) -> Response {
-    let reports = shared.operator.cluster_tenants().await;
-    let body = TenantsBody::new(reports, |policy| caller.scope().contains(policy));
+    let snapshots = shared.operator.cluster_tenants().await;
+    let body = TenantsBody::new(snapshots, |policy| caller.scope().contains(policy));
     json_response(Ok(to_json(&body)))
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use http::Request;
 use http_body_util::Full;
 use serde_json::json;
-use tollgate_cluster::report::PersistenceReport;
+use tollgate_cluster::snapshot::PersistenceSnapshot;
 
 use super::Tester;
 
@@ -85,9 +85,9 @@ async fn usage_masks_credentials_and_never_reads_an_unknown_mask_as_unused() {
 async fn a_reset_that_fails_during_a_restore_names_the_cause() {
     let tester = Tester::new();
     for incomplete in [false, true] {
-        let persistence = PersistenceReport {
+        let persistence = PersistenceSnapshot {
             incomplete,
-            ..PersistenceReport::default()
+            ..PersistenceSnapshot::default()
         };
         *tester.operator.persistence.lock().unwrap() = Some(persistence);
         let request = Request::delete("/v1/keys?policy=api&limit=gone").header("host", "127.0.0.1");

@@ -1,7 +1,7 @@
 //! The parts of `GET /v1/cluster/traffic` that tell refusals in shadow mode from enforced ones.
 
 use serde::{Deserialize, Serialize};
-use tollgate_wire::peer::TrafficReport;
+use tollgate_wire::peer::TrafficSnapshot;
 use utoipa::ToSchema;
 
 use super::{
@@ -35,38 +35,40 @@ pub struct EnforcedBody {
 }
 
 impl WouldRefuseBody {
-    pub(super) fn new(reports: &[&TrafficReport], unseparated: Vec<String>) -> Self {
-        let shadows = reports.iter().filter_map(|report| report.shadow.as_ref());
-        let reports: Vec<_> = shadows.map(|shadow| &shadow.would_refuse).collect();
+    pub(super) fn new(snapshots: &[&TrafficSnapshot], unseparated: Vec<String>) -> Self {
+        let shadows = snapshots
+            .iter()
+            .filter_map(|snapshot| snapshot.shadow.as_ref());
+        let snapshots: Vec<_> = shadows.map(|shadow| &shadow.would_refuse).collect();
         let mut checks = Sums::default();
-        for report in &reports {
-            let day = report.history.first().copied().unwrap_or_default();
-            checks.add(report.recent, report.recent_ms, day);
+        for snapshot in &snapshots {
+            let day = snapshot.history.first().copied().unwrap_or_default();
+            checks.add(snapshot.recent, snapshot.recent_ms, day);
         }
         Self {
             per_second: checks.per_second.refused,
             total: checks.total.refused,
-            limits: limits(&reports),
-            keys: refused_keys(&reports),
+            limits: limits(&snapshots),
+            keys: refused_keys(&snapshots),
             unseparated,
         }
     }
 }
 
 impl EnforcedBody {
-    pub(super) fn new(reports: &[&TrafficReport]) -> Self {
-        let reports = reports.iter().map(|&both| {
+    pub(super) fn new(snapshots: &[&TrafficSnapshot]) -> Self {
+        let snapshots = snapshots.iter().map(|&both| {
             let enforced = both
                 .shadow
                 .as_ref()
                 .and_then(|shadow| shadow.enforced.as_ref());
             enforced.unwrap_or(both)
         });
-        let reports: Vec<_> = reports.collect();
+        let snapshots: Vec<_> = snapshots.collect();
         Self {
-            limits: limits(&reports),
-            hottest: hottest(&reports),
-            refused_keys: refused_keys(&reports),
+            limits: limits(&snapshots),
+            hottest: hottest(&snapshots),
+            refused_keys: refused_keys(&snapshots),
         }
     }
 }
@@ -76,22 +78,22 @@ mod tests {
     use serde_json::json;
     use tollgate_limit::NodeId;
     use tollgate_wire::peer::{
-        CheckCounts, KeyCounts, LimitCounts, PeriodReport, RefusedKey, TrafficReport,
+        CheckCounts, KeyCounts, LimitCounts, PeriodSnapshot, RefusedKey, TrafficSnapshot,
     };
 
     use crate::operator::cluster_traffic::ClusterTrafficBody;
 
     #[test]
     fn a_member_without_a_shadow_report_is_named_and_none_of_its_refusals_is_hidden() {
-        let mut report = TrafficReport::default();
-        let mut period = PeriodReport::default();
+        let mut snapshot = TrafficSnapshot::default();
+        let mut period = PeriodSnapshot::default();
         for (name, refused) in [("trial", 7), ("live", 2)] {
             let limit = LimitCounts {
                 name: name.into(),
                 total: CheckCounts::new(1, refused, 0),
                 ..LimitCounts::default()
             };
-            report.limits.push(limit);
+            snapshot.limits.push(limit);
             let key = KeyCounts {
                 limit: name.into(),
                 refused,
@@ -102,8 +104,8 @@ mod tests {
                 ..RefusedKey::default()
             });
         }
-        report.period = period;
-        let gathered = [(NodeId::new("n2").unwrap(), Ok(report))];
+        snapshot.period = period;
+        let gathered = [(NodeId::new("n2").unwrap(), Ok(snapshot))];
         let body = json!(ClusterTrafficBody::new(&gathered, 0, 5_000));
         for (pointer, expected) in [
             ("/refused_keys/0/refused", 7),

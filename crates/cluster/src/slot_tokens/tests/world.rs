@@ -26,7 +26,7 @@ pub(super) enum Clause {
     RevocationStartsEpoch,
     HolderClaims,
     UndeliveredCountsClaim,
-    UnreportedCountsClaim,
+    OwedCountsClaim,
     SameMembers,
     SameResponderVersion,
     SameCallerVersion,
@@ -79,7 +79,7 @@ pub(super) enum Step {
     },
     ReceiveFinal(usize, Slot),
     FailOver(usize),
-    Report {
+    Backfill {
         from: usize,
         to: usize,
     },
@@ -99,8 +99,8 @@ struct Node {
     seed: Option<usize>,
     /// Whether it has every admission that was made unmarked.
     has_counts: bool,
-    /// Whether it has counted as a standby, and not yet reported that.
-    is_unreported: bool,
+    /// Whether it has counted as a standby, and not yet backfilled that.
+    is_owed: bool,
 }
 
 #[derive(Clone, Hash)]
@@ -167,7 +167,7 @@ impl World {
                 slot: if node == 0 { Slot::Held } else { Slot::Absent },
                 seed: node.checked_sub(1),
                 has_counts: node == 0,
-                is_unreported: false,
+                is_owed: false,
             }
         });
         Self {
@@ -212,8 +212,8 @@ impl World {
             );
             for other in (0..self.nodes.len()).filter(|other| *other != index) {
                 allow(
-                    self.may_report(index, other),
-                    Step::Report {
+                    self.may_backfill(index, other),
+                    Step::Backfill {
                         from: index,
                         to: other,
                     },
@@ -271,7 +271,7 @@ impl World {
             Step::FailOver(_) => budget.failovers -= 1,
             Step::Become(_, Life::Running)
             | Step::Notice(..)
-            | Step::Report { .. }
+            | Step::Backfill { .. }
             | Step::ReceiveFinal(..)
             | Step::Respond { .. }
             | Step::ReceiveResponse(_) => {}
@@ -285,9 +285,9 @@ impl World {
             Step::FailOver(node) => {
                 self.clear_counts();
                 self.nodes[node].has_counts = true;
-                self.nodes[node].is_unreported = true;
+                self.nodes[node].is_owed = true;
             }
-            Step::Report { from, to } => self.report(from, to),
+            Step::Backfill { from, to } => self.backfill(from, to),
             Step::StartRollCall(node) => self.start_roll_call(node),
             Step::Respond { caller, member } => self.respond(caller, member),
             Step::ReceiveResponse(index) => self.receive_response(index),
@@ -332,8 +332,8 @@ impl World {
             }
             world.set_slot(owner, Slot::Held);
             for &other in &running {
-                if other != owner && world.nodes[other].is_unreported {
-                    world.report(other, owner);
+                if other != owner && world.nodes[other].is_owed {
+                    world.backfill(other, owner);
                 }
                 if other != owner && world.nodes[other].slot != Slot::Absent {
                     world.give(other, owner);
@@ -475,9 +475,9 @@ impl World {
             && self.nodes.iter().enumerate().any(is_paused_owner)
     }
 
-    fn may_report(&self, from: usize, to: usize) -> bool {
+    fn may_backfill(&self, from: usize, to: usize) -> bool {
         let is_holder = self.nodes[to].life == Life::Running && self.nodes[to].slot == Slot::Held;
-        self.nodes[from].is_unreported && is_holder && self.knows(from, to)
+        self.nodes[from].is_owed && is_holder && self.knows(from, to)
     }
 
     fn may_take(&self, node: usize, from: usize) -> bool {
@@ -595,8 +595,8 @@ impl World {
         });
     }
 
-    fn report(&mut self, from: usize, to: usize) {
-        self.nodes[from].is_unreported = false;
+    fn backfill(&mut self, from: usize, to: usize) {
+        self.nodes[from].is_owed = false;
         self.nodes[to].has_counts |= self.nodes[from].has_counts;
         // The sender keeps its counts, but only a node with the slot can pass them on again.
         self.nodes[from].has_counts &= self.nodes[from].slot != Slot::Absent;
@@ -634,9 +634,8 @@ impl World {
         if self.lacks(Clause::SameResponderVersion) {
             request.first_version = request.first_version.and(Some(tokens.version));
         }
-        let unreported =
-            slot_if(self.nodes[member].is_unreported && !self.lacks(Clause::UnreportedCountsClaim));
-        let respond = |tokens: &mut SlotTokens| tokens.handle_request(&request, &unreported);
+        let owed = slot_if(self.nodes[member].is_owed && !self.lacks(Clause::OwedCountsClaim));
+        let respond = |tokens: &mut SlotTokens| tokens.handle_request(&request, &owed);
         let Some(mut body) = self.fence(Clause::ResponderStartsEpoch, member, respond) else {
             return;
         };

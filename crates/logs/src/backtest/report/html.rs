@@ -6,7 +6,7 @@ mod chart;
 
 use maud::{DOCTYPE, Html, html};
 
-use super::{LimitReport, PeakReport, PolicyReport, Report, TENANT_HEADINGS};
+use super::{LimitSnapshot, PeakReport, PolicyReport, Report, TENANT_HEADINGS};
 use crate::format::{format_duration, grouped, per_period, percent, printable, requests};
 
 const STYLE: &str = concat!(
@@ -84,7 +84,7 @@ impl Report {
     }
 }
 
-impl LimitReport {
+impl LimitSnapshot {
     fn section(&self, policy: &PolicyReport, has_costs: bool) -> Html {
         html! {
             section {

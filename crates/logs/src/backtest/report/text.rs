@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{Caveat, LimitReport, PolicyReport, Report, TENANT_HEADINGS};
+use super::{Caveat, LimitSnapshot, PolicyReport, Report, TENANT_HEADINGS};
 use crate::format::{Table, format_duration, grouped, percent, requests};
 
 impl fmt::Display for Report {
@@ -86,7 +86,7 @@ impl Report {
     /// Warnings and caveats that affect how the numbers should be read.
     pub(super) fn notes(&self) -> Vec<String> {
         let mut notes = self.log.warnings.clone();
-        if self.lists_fields && self.limits().any(LimitReport::is_unused) {
+        if self.lists_fields && self.limits().any(LimitSnapshot::is_unused) {
             notes.push(self.fields_hint());
         }
         for policy in &self.policies {
@@ -99,7 +99,7 @@ impl Report {
             }));
             // The report's first sentence says that a whole policy is in shadow mode, so do not repeat it for each limit.
             let is_repetitive =
-                policy.limits.len() > 1 && policy.limits.iter().all(LimitReport::is_in_shadow);
+                policy.limits.len() > 1 && policy.limits.iter().all(LimitSnapshot::is_in_shadow);
             for limit in &policy.limits {
                 notes.extend(limit.lacks_tenants().then(|| {
                     format!(
@@ -176,7 +176,7 @@ impl Report {
     }
 }
 
-impl LimitReport {
+impl LimitSnapshot {
     fn details(&self, policy: &PolicyReport, has_costs: bool) -> String {
         let mut lines = vec![format!("{}/{}", policy.name, self.name)];
         let Some(busiest) = &self.busiest_minute else {

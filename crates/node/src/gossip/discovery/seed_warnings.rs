@@ -25,7 +25,7 @@ const NAMED: usize = 4;
 
 /// What discovery has found out, for the code that serves checks and for the `status` output.
 #[derive(Debug, Default)]
-pub(crate) struct DiscoveryReport {
+pub(crate) struct DiscoverySnapshot {
     /// By seed: its addresses. Empty before the first round has ended.
     pub(crate) answers: Vec<BTreeSet<SocketAddr>>,
     /// The node that responded at each dialled address.
@@ -43,7 +43,7 @@ pub(crate) struct DiscoveryReport {
     pub(crate) warnings: Vec<String>,
 }
 
-impl DiscoveryReport {
+impl DiscoverySnapshot {
     /// Whether `address` has left DNS answers that have room for a cluster of this size.
     pub(crate) fn is_delisted(&self, address: &SocketAddr, cluster_size: usize) -> bool {
         cluster_size <= self.dns_complete_up_to && self.delisted.contains(address)

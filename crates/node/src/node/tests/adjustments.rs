@@ -72,13 +72,13 @@ async fn a_withdrawal_that_cannot_be_delivered_is_logged_and_counted() {
     node.local.store.close(&SlotSet::all());
     node.actions().withdraw(node.now(), &second).await;
     assert_eq!(log_lines(&["WARN", "a charge stays"]).len(), 1);
-    assert_eq!(node.report().lost_adjustments, 1);
+    assert_eq!(node.snapshot().lost_adjustments, 1);
     let refused = node
         .actions()
         .act(node.now(), receipt, Action::Refund)
         .await;
     assert_eq!(refused, Err(ActionError::Unreachable));
-    assert_eq!(node.report().lost_adjustments, 2);
+    assert_eq!(node.snapshot().lost_adjustments, 2);
 }
 
 #[tokio::test]
@@ -124,7 +124,7 @@ async fn refund_and_settle_apply_once_through_any_node() {
 }
 
 #[tokio::test]
-async fn a_fallback_charge_is_refunded_at_the_owner_once_reported() {
+async fn a_fallback_charge_is_refunded_at_the_owner_once_backfilled() {
     let cluster = Cluster::start(2, vec![user(100)]).await;
     let entry = &cluster.nodes[0];
     let user = cluster.owned_by(0, "user", 0);

@@ -1,6 +1,6 @@
 //! Tests of handoff, reports of fallback counts, switches and the negative cache.
 
-use tollgate_cluster::{Switch, report::Switches};
+use tollgate_cluster::{Switch, snapshot::Switches};
 use tollgate_limit::{DecidedBy, Fallback, SlotSet};
 use tollgate_wire::replica::Order;
 
@@ -75,7 +75,7 @@ async fn an_unfinished_handoff_degrades_the_keys_that_no_peer_replicates() {
 }
 
 #[tokio::test]
-async fn fallback_counts_are_reported_when_the_owner_is_back() {
+async fn fallback_counts_are_backfilled_when_the_owner_is_back() {
     let cluster = Cluster::start(2, vec![limit("user", 1_000, Fallback::Allow)]).await;
     let user = cluster.owned_by(1, "user", 0);
     let entry = &cluster.nodes[0];
@@ -90,11 +90,7 @@ async fn fallback_counts_are_reported_when_the_owner_is_back() {
         assert_eq!(decision.limits[0].decider.reported(), DecidedBy::Fallback);
     }
     assert_eq!(cluster.used(0, "user", &own), 0);
-    assert_eq!(
-        entry.status().replicas.unreported_slots,
-        1,
-        "its share is known"
-    );
+    assert_eq!(entry.status().replicas.owed_slots, 1, "its share is known");
     await_that("the owner has merged the fallback counts", || {
         cluster.used(0, "user", &own) == 5
     })
@@ -102,7 +98,7 @@ async fn fallback_counts_are_reported_when_the_owner_is_back() {
 }
 
 #[tokio::test]
-async fn a_leaving_node_reports_its_fallback_counts() {
+async fn a_leaving_node_backfills_its_fallback_counts() {
     let mut cluster = Cluster::start(2, vec![limit("user", 1_000, Fallback::Allow)]).await;
     let own = cluster.owned_by(0, "user", 0);
     let entry = &cluster.nodes[0];
@@ -169,7 +165,11 @@ async fn switches_apply_on_every_node_within_a_second() {
 async fn a_flood_of_refused_checks_does_not_reach_the_owner() {
     let cluster = Cluster::start(2, vec![limit("user", 2, Fallback::Deny)]).await;
     let user = cluster.owned_by(1, "user", 0);
-    let before = cluster.nodes[1].report().counters.decided_for_peers.value();
+    let before = cluster.nodes[1]
+        .snapshot()
+        .counters
+        .decided_for_peers
+        .value();
     let started = cluster.nodes[0].clock().now();
     for _ in 0..100 {
         let values = [("user", &*user)];
@@ -179,7 +179,12 @@ async fn a_flood_of_refused_checks_does_not_reach_the_owner() {
         assert!(admitted <= 2);
     }
     let elapsed = cluster.nodes[0].clock().now().saturating_sub(started);
-    let reached = cluster.nodes[1].report().counters.decided_for_peers.value() - before;
+    let reached = cluster.nodes[1]
+        .snapshot()
+        .counters
+        .decided_for_peers
+        .value()
+        - before;
     // The first twenty at once, and then a probe a second.
     assert!(
         reached <= 20 + elapsed.ceil_seconds(),

@@ -23,7 +23,7 @@ fn a_bucket_refunds_in_full() {
 
 /// A standby charged and refunded before it reported the charge, so no other node can remove it.
 #[test]
-fn a_standbys_unreported_charge_may_remain() {
+fn a_standbys_owed_charge_may_remain() {
     let history = |by: DecidedBy| {
         let bucket = Rule::new(Algorithm::TokenBucket(TokenBucket::new(
             100,

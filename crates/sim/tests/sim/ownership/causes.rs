@@ -35,7 +35,7 @@ fn assert_named(rig: &Rig, cause: Cause) {
     assert!(
         nodes
             .iter()
-            .any(|(_, node)| node.report().degraded_decisions[cause as usize].1 > 0)
+            .any(|(_, node)| node.snapshot().degraded_decisions[cause as usize].1 > 0)
     );
 }
 

@@ -46,7 +46,7 @@ pub(super) const MAX_SERIES: usize = 32;
 /// An owner folds earlier, so that its replicas need not.
 pub(super) const MAX_OWNER_SERIES: usize = 24;
 
-/// The time for a series to reach the owner. A fallback reports its counts within a few seconds.
+/// The time for a series to reach the owner. A fallback backfills its counts within a few seconds.
 const ARRIVES_WITHIN: Nanos = Nanos::from_millis(10_000);
 /// In a settled cluster, a standby ends its idle series within seconds. One that has not after this long has crashed.
 const STANDBY_IDLE_IF_SETTLED: Nanos = Nanos::from_millis(60_000);

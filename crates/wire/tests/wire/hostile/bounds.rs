@@ -6,7 +6,7 @@ use tollgate_limit::{Rule, Window};
 use tollgate_wire::{
     CodecError, decode_gossip, encode_gossip,
     identity::{Identity, MAX_TAIL},
-    peer::{CheckHead, MAX_ASKS, Request, read_peer_request, read_request},
+    peer::{CheckHead, MAX_PEER_REQUESTS, Request, read_peer_request, read_request},
 };
 
 use crate::samples::{hex, identity, unhex};
@@ -173,7 +173,7 @@ fn unknown_messages_and_changes_are_refused() {
 #[test]
 fn checks_out_of_range_are_refused() {
     refused_request("02 01 00 00");
-    let requests = u8::try_from(MAX_ASKS).unwrap();
+    let requests = u8::try_from(MAX_PEER_REQUESTS).unwrap();
     refused_request(&format!("02 01 00 {:02x}", requests + 1));
     let head = read_request(&mut &*unhex(&format!("02 01 00 {requests:02x}")));
     assert_matches!(head, Ok(Request::Check(CheckHead { requests: read, .. })) if read == requests);

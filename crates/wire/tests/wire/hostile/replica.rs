@@ -28,8 +28,12 @@ fn refused_batch(hex: &str) {
         malformed,
         "{hex}"
     );
-    let report = unhex(&format!("04 01 {hex}"));
-    assert_eq!(read_order(&report).map(drop), malformed.map(drop), "{hex}");
+    let backfill = unhex(&format!("04 01 {hex}"));
+    assert_eq!(
+        read_order(&backfill).map(drop),
+        malformed.map(drop),
+        "{hex}"
+    );
 }
 
 #[track_caller]
@@ -188,7 +192,7 @@ fn a_closed_batch_fits_into_a_frame() {
     let mut body = Vec::new();
     put_order(
         &mut body,
-        &Order::Report {
+        &Order::Backfill {
             number: u64::MAX,
             series: batch,
         },

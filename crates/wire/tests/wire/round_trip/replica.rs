@@ -75,7 +75,7 @@ fn order() -> impl Strategy<Value = Order> {
         slots().prop_map(Order::Take),
         slots().prop_map(Order::Acked),
         slots().prop_map(Order::Offer),
-        (any::<u64>(), series()).prop_map(|(number, series)| Order::Report { number, series }),
+        (any::<u64>(), series()).prop_map(|(number, series)| Order::Backfill { number, series }),
     ]
 }
 
@@ -84,7 +84,7 @@ fn delivery() -> impl Strategy<Value = Delivery> {
         series().prop_map(Delivery::Batch),
         slots().prop_map(Delivery::ReplicaComplete),
         slots().prop_map(Delivery::Final),
-        any::<u64>().prop_map(Delivery::Reported),
+        any::<u64>().prop_map(Delivery::Backfilled),
     ]
 }
 

@@ -1,8 +1,10 @@
-//! Fills the node's [reports](tollgate_cluster::report).
+//! Fills the node's [reports](tollgate_cluster::snapshot).
 
 use std::{collections::BTreeMap, iter, sync::atomic::Ordering, time::Duration};
 
-use tollgate_cluster::report::{LimitReport, LinkReport, MemberReport, NodeReport, StatusReport};
+use tollgate_cluster::snapshot::{
+    LimitSnapshot, LinkSnapshot, MemberSnapshot, NodeSnapshot, StatusSnapshot,
+};
 use tollgate_limit::{KeySpace, Limit, LimitWorth, Nanos};
 use tollgate_store::{LimitMemory, StoreStats};
 use tollgate_telemetry::{limit_worth, memory_by_name};
@@ -19,13 +21,13 @@ impl Node {
 
     /// The cluster as this node sees it, and this node's health.
     #[must_use]
-    pub fn status(&self) -> StatusReport {
+    pub fn status(&self) -> StatusSnapshot {
         let routes = self.routes.load();
         let view = &*routes.view;
         let placement = view.placement.fingerprint();
         let policies = self.server.policies_fingerprint.load(Ordering::Relaxed);
         let own_status = self.statuses.base_status();
-        let this = MemberReport {
+        let this = MemberSnapshot {
             identity: view.identity.clone(),
             release: Some(own_status.release),
             zone: own_status.zone,
@@ -33,12 +35,12 @@ impl Node {
             slots: slots_of(view, &view.identity),
             placement: Some(placement),
             policies: Some(policies),
-            link: LinkReport::default(),
+            link: LinkSnapshot::default(),
         };
         let peers = routes
             .peers()
-            .map(|(peer, link)| self.peer_report(&routes, peer, link));
-        StatusReport {
+            .map(|(peer, link)| self.peer_snapshot(&routes, peer, link));
+        StatusSnapshot {
             placement,
             policies,
             members: iter::once(this).chain(peers).collect(),
@@ -47,13 +49,13 @@ impl Node {
             is_refused: self.control.discovery().is_refused,
             problems: self.problems(view),
             switches: self.operator_state.switches(),
-            replicas: self.local.replica_report(),
+            replicas: self.local.replica_snapshot(),
             persistence: self.persistence(),
-            overrides: self.operator_state.report(),
+            overrides: self.operator_state.snapshot(),
         }
     }
 
-    fn peer_report(&self, routes: &Routes, peer: &Identity, link: &Link) -> MemberReport {
+    fn peer_snapshot(&self, routes: &Routes, peer: &Identity, link: &Link) -> MemberSnapshot {
         let details = self
             .statuses
             .read(peer, |status| (status.release.clone(), status.zone.clone()));
@@ -66,7 +68,7 @@ impl Node {
             .sample_since(routes.placement_since);
         let is_current =
             |theirs: &u64| *theirs == routes.view.placement.fingerprint() || new_pong.is_some();
-        MemberReport {
+        MemberSnapshot {
             identity: peer.clone(),
             release,
             zone: zone.flatten(),
@@ -74,11 +76,11 @@ impl Node {
             slots: slots_of(&routes.view, peer),
             placement: fingerprints.map(|pong| pong.placement).filter(is_current),
             policies: fingerprints.map(|pong| pong.policies),
-            link: self.link_report(peer, link),
+            link: self.link_snapshot(peer, link),
         }
     }
 
-    fn link_report(&self, peer: &Identity, link: &Link) -> LinkReport {
+    fn link_snapshot(&self, peer: &Identity, link: &Link) -> LinkSnapshot {
         let now = self.now();
         let activity = &self.local.activity;
         // During congestion or throttling, a long round trip shows a busy peer and not a distant one.
@@ -87,7 +89,7 @@ impl Node {
         let health = link.health();
         let confirmed = health.round_trips.confirmed().filter(|_| !is_busy);
         let relay = self.transport.socket.needed_detour_via(peer.address());
-        LinkReport {
+        LinkSnapshot {
             round_trip: health.round_trips.shortest().map(Duration::from),
             relayed_by: relay.filter(|_| link.is_responsive(now)),
             short_timeout: confirmed.and_then(|round_trip| self.timeout_advice(round_trip)),
@@ -137,9 +139,9 @@ impl Node {
 
     /// The numbers for this node's metrics.
     #[must_use]
-    pub fn report(&self) -> NodeReport {
+    pub fn snapshot(&self) -> NodeSnapshot {
         let lost_adjustments = self.adjuster.backlog.losses.lock().count;
-        NodeReport {
+        NodeSnapshot {
             counters: self.local.metrics.clone(),
             store: self.store_stats(),
             receipts: self.local.store.receipt_memory(),
@@ -152,19 +154,20 @@ impl Node {
 
     /// The totals of the configured limits, of the inline ones, and of each internal one in use.
     #[must_use]
-    pub fn limit_reports(&self) -> Vec<LimitReport> {
-        let report = |limit: &Limit| LimitReport::new(limit.policy(), limit.name(), limit.tally());
+    pub fn limit_snapshots(&self) -> Vec<LimitSnapshot> {
+        let snapshot =
+            |limit: &Limit| LimitSnapshot::new(limit.policy(), limit.name(), limit.tally());
         let policies = self.policies();
         let configured = policies.iter().flat_map(|(_, policy)| policy.limits());
-        let mut reports: Vec<_> = configured.map(|limit| report(limit)).collect();
-        reports.push(LimitReport::new("", "inline", &self.traffic.inline_tally));
+        let mut snapshots: Vec<_> = configured.map(|limit| snapshot(limit)).collect();
+        snapshots.push(LimitSnapshot::new("", "inline", &self.traffic.inline_tally));
         let direct = KeySpace::ALL
             .iter()
-            .map(|space| report(self.direct_counters.limit(*space)));
-        let blocked = report(self.operator_state.index().blocked_limit());
+            .map(|space| snapshot(self.direct_counters.limit(*space)));
+        let blocked = snapshot(self.operator_state.index().blocked_limit());
         let internal = direct.chain([blocked]);
-        reports.extend(internal.filter(|limit| limit.decisions().any(|(_, count)| count > 0)));
-        reports
+        snapshots.extend(internal.filter(|limit| limit.decisions().any(|(_, count)| count > 0)));
+        snapshots
     }
 
     /// The memory of each limit's counters, by policy and limit. Evictions include saved counters that did not fit.

@@ -1,6 +1,6 @@
-//! A node's reports, as plain data: `tollgate_node` fills them, and `tollgate_api` renders them.
+//! A node's snapshots, as plain data: `tollgate_node` fills them, and `tollgate_api` renders them.
 //!
-//! A report is not read atomically, so related counts may disagree slightly. The size of a report
+//! A snapshot is not read atomically, so related counts may disagree slightly. The size of a snapshot
 //! depends on the policies and the members, never on the keys.
 
 mod status;
@@ -11,8 +11,9 @@ use tollgate_limit::{DecidedBy, Nanos, Reason, Tally};
 use tollgate_store::{ReceiptMemory, StoreStats};
 
 pub use self::status::{
-    FollowerReport, LATENCY_BOUNDS_MICROS, LatencyReading, LinkReport, MemberReport,
-    OverridesReport, PersistenceReport, ReplicaReport, StatusReport, Switches, TimeoutAdvice,
+    FollowerSnapshot, LATENCY_BOUNDS_MICROS, LatencyReading, LinkSnapshot, MemberSnapshot,
+    OverridesSnapshot, PersistenceSnapshot, ReplicaSnapshot, StatusSnapshot, Switches,
+    TimeoutAdvice,
 };
 use crate::Cause;
 
@@ -27,7 +28,7 @@ const DECIDERS: [DecidedBy; 5] = [
 
 /// The numbers of a node that only its metrics show.
 #[derive(Clone, Debug, Default)]
-pub struct NodeReport {
+pub struct NodeSnapshot {
     pub counters: Counters,
     /// `keys` covers only the slots that the node decides, and the evictions include saved counters
     /// that did not fit.
@@ -42,7 +43,7 @@ pub struct NodeReport {
     pub degraded_decisions: Vec<(Cause, u64)>,
 }
 
-/// Totals since the node started. The node increments its own value, and a report has a clone.
+/// Totals since the node started. The node increments its own value, and a snapshot has a clone.
 #[derive(Clone, Debug, Default)]
 pub struct Counters {
     /// Checks that peers forwarded and this node decided.
@@ -90,7 +91,7 @@ impl Clone for Counter {
 
 /// The checks of one limit that a node has received since it started. All inline limits share one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LimitReport {
+pub struct LimitSnapshot {
     /// Empty for inline limits; no policy has an empty name.
     pub policy: String,
     /// The limit's name, or `inline`.
@@ -107,7 +108,7 @@ pub struct LimitReport {
     pub shadow_refusals: u64,
 }
 
-impl LimitReport {
+impl LimitSnapshot {
     #[must_use]
     pub fn new(policy: &str, limit: &str, tally: &Tally) -> Self {
         Self {
@@ -146,8 +147,8 @@ pub struct HotKey {
 
 /// A node's most frequently checked keys.
 #[derive(Clone, Debug, Default)]
-pub struct HotReport {
-    /// The time that the report covers.
+pub struct HotSnapshot {
+    /// The time that the snapshot covers.
     pub length: Nanos,
     /// The keys, most frequent first.
     pub keys: Vec<HotKey>,

@@ -1,18 +1,18 @@
 //! Tracks the slots in which this node has counts that the slot's owner has not seen.
 //!
-//! Charges on a replica or on a fallback counter must reach the owner later, in a *report*.
+//! Charges on a replica or on a fallback counter must reach the owner later, in a *backfill*.
 //!
-//! This file decides when a slot becomes *due*, which means that it may be reported. [`ReportScheduler`] does the rest.
-//! It keeps a slot due until the owner has acknowledged the report, and sends nothing while the owner is known to be
+//! This file decides when a slot becomes *due*, which means that it may be backfilled. [`BackfillScheduler`] does the rest.
+//! It keeps a slot due until the owner has acknowledged the backfill, and sends nothing while the owner is known to be
 //! unresponsive.
 //!
-//! Reporting leaves a replica as it is, so a charge on a replica is due at once. But reporting empties a fallback
+//! Backfilling leaves a replica as it is, so a charge on a replica is due at once. But backfilling empties a fallback
 //! counter. If that happened during the outage, the counter would admit the whole limit again. So these charges wait:
 //!
 //! - An ordinary fallback charge waits for one to two *periods* of about a second. Say that the owner crashes, and one
 //!   check times out and falls back. A single timeout does not mark the owner as unresponsive, so without the wait a
-//!   report would empty the counter at once. A period later, further timeouts have marked the owner. The slot then
-//!   becomes due, but the scheduler holds the report back, and the counter keeps its count. The wait ends
+//!   backfill would empty the counter at once. A period later, further timeouts have marked the owner. The slot then
+//!   becomes due, but the scheduler holds the backfill back, and the counter keeps its count. The wait ends
 //!   early if this node decides the slot itself again, as after a pause.
 //! - A fallback charge that was made because this node is in a minority of the cluster waits until the majority
 //!   returns.
@@ -23,19 +23,19 @@
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use tollgate_cluster::{ReportScheduler, UnreportedSlots};
+use tollgate_cluster::{BackfillScheduler, OwedSlots};
 use tollgate_limit::{SlotId, SlotSet};
 
 #[derive(Debug)]
-pub(crate) struct Unreported {
+pub(crate) struct OwedCounts {
     /// Locked by checks, so it is only held briefly.
     slots: Mutex<Slots>,
-    /// Locked while a report is built. Checks never lock it: they set its lock-free inputs `due` and `urgent`.
-    reports: Mutex<ReportScheduler>,
+    /// Locked while a backfill is built. Checks never lock it: they set its lock-free inputs `due` and `urgent`.
+    backfills: Mutex<BackfillScheduler>,
     /// A bitmap, shared with the scheduler, in which a slot is marked when it becomes due.
-    due: Arc<UnreportedSlots>,
-    /// A second such bitmap, for due slots whose next report skips the usual interval between reports.
-    urgent: Arc<UnreportedSlots>,
+    due: Arc<OwedSlots>,
+    /// A second such bitmap, for due slots whose next backfill skips the usual interval between backfills.
+    urgent: Arc<OwedSlots>,
 }
 
 #[derive(Debug, Default)]
@@ -47,18 +47,18 @@ struct Slots {
     in_minority: SlotSet,
     /// The slots whose replica this node has charged, until that replica is dropped.
     replica_charged: SlotSet,
-    /// The last result of [`Unreported::poll_due_slots`].
+    /// The last result of [`OwedCounts::poll_due_slots`].
     last_polled: SlotSet,
 }
 
-impl Unreported {
+impl OwedCounts {
     pub(super) fn new() -> Self {
-        let reports = ReportScheduler::new();
+        let backfills = BackfillScheduler::new();
         Self {
             slots: Mutex::default(),
-            due: reports.due_marks(),
-            urgent: reports.urgent_marks(),
-            reports: Mutex::new(reports),
+            due: backfills.due_marks(),
+            urgent: backfills.urgent_marks(),
+            backfills: Mutex::new(backfills),
         }
     }
 
@@ -71,7 +71,7 @@ impl Unreported {
         }
     }
 
-    /// Records that this node has rolled back a charge on its replica, which is reported at once.
+    /// Records that this node has rolled back a charge on its replica, which is backfilled at once.
     pub(crate) fn record_replica_rollback(&self, slot: SlotId) {
         self.record_replica_charges([slot]);
         self.urgent.mark(slot);
@@ -95,8 +95,8 @@ impl Unreported {
         self.slots.lock().in_minority.insert(slot);
     }
 
-    /// The slots of a report whose fallback counters it may empty: those without minority charges. A slot with minority
-    /// charges can be in a report because of its other charges.
+    /// The slots of a backfill whose fallback counters it may empty: those without minority charges. A slot with minority
+    /// charges can be in a backfill because of its other charges.
     pub(crate) fn without_minority_slots(&self, mut slots: SlotSet) -> SlotSet {
         slots.subtract(&self.slots.lock().in_minority);
         slots
@@ -139,24 +139,24 @@ impl Unreported {
         }
     }
 
-    /// Makes slots due again that did not fit into a report.
+    /// Makes slots due again that did not fit into a backfill.
     pub(crate) fn mark_due(&self, slots: &SlotSet) {
         self.due.mark_all(slots);
     }
 
-    /// Makes every slot with unreported counts due and lifts the interval between reports, as this node is leaving.
+    /// Makes every slot with owed counts due and lifts the interval between backfills, as this node is leaving.
     pub(crate) fn flush(&self) {
         self.release_minority_slots();
         // End both the last period and this one.
         self.advance_period();
         self.advance_period();
-        self.reports().clear_throttle();
+        self.backfills().clear_throttle();
     }
 
     /// Returns the due slots if they have changed since the last call. The caller must ensure that this node keeps its
-    /// replicas of those slots, because a report reads the charges from them.
+    /// replicas of those slots, because a backfill reads the charges from them.
     pub(crate) fn poll_due_slots(&self) -> Option<SlotSet> {
-        let due = self.reports().unreported_slots();
+        let due = self.backfills().owed_slots();
         let mut slots = self.slots.lock();
         if slots.last_polled == due {
             return None;
@@ -165,9 +165,9 @@ impl Unreported {
         Some(due)
     }
 
-    /// Locks the schedule of reports, which has the due slots.
-    pub(crate) fn reports(&self) -> MutexGuard<'_, ReportScheduler> {
-        self.reports.lock()
+    /// Locks the schedule of backfills, which has the due slots.
+    pub(crate) fn backfills(&self) -> MutexGuard<'_, BackfillScheduler> {
+        self.backfills.lock()
     }
 
     /// Whether no slot is due or waits for a period to end. A leaving node waits for this. Minority charges are ignored
@@ -177,7 +177,7 @@ impl Unreported {
         let slots = self.slots.lock();
         let has_recent_slots = !slots.this_period.is_empty() || !slots.last_period.is_empty();
         drop(slots);
-        !has_recent_slots && self.reports().is_all_acknowledged()
+        !has_recent_slots && self.backfills().is_all_acknowledged()
     }
 
     /// Whether the slot has counts that its owner has not acknowledged, due or not.
@@ -187,14 +187,14 @@ impl Unreported {
         let waiting = [&slots.this_period, &slots.last_period, &slots.in_minority];
         let is_waiting = waiting.iter().any(|set| set.contains(slot));
         drop(slots);
-        is_waiting || self.reports().is_unreported(slot)
+        is_waiting || self.backfills().is_owed(slot)
     }
 
     /// The number of slots that are due or wait for a period to end.
     pub(super) fn pending_slot_count(&self) -> usize {
         // The recent slots are read first, as in `is_empty`.
         let mut pending = self.recent_slots();
-        pending.extend(&self.reports().unreported_slots());
+        pending.extend(&self.backfills().owed_slots());
         pending.len()
     }
 

@@ -1,16 +1,16 @@
-//! Schedules *reports*, which send the owner of a slot the counts that it missed.
+//! Schedules *backfills*, which send the owner of a slot the counts that it missed.
 //!
 //! Say that the owner is unreachable for a while, and this node admits 3 requests in its place. The owner must learn of
 //! those 3. The slot goes through three stages:
 //!
 //! 1. *Marked*: the thread that counted has set the slot's bit in a shared bitmap.
-//! 2. *Waiting*: [`ReportScheduler::poll_report`] has collected the mark. Once the owner is reachable, a poll returns
+//! 2. *Waiting*: [`BackfillScheduler::poll_backfill`] has collected the mark. Once the owner is reachable, a poll returns
 //!    the slot. The caller reads the 3, and sends them in one or more numbered frames.
 //! 3. *In flight*: the owner has yet to acknowledge the last frame. If it does not, the slot goes back to waiting.
 //!
 //! INV-OWED-UNTIL-ACKNOWLEDGED: a slot stays in one of these stages until its counts are acknowledged.
 //!
-//! A slot has at most one report in flight. It is also *throttled* to one report per [`REPORT_INTERVAL`].
+//! A slot has at most one backfill in flight. It is also *throttled* to one backfill per [`BACKFILL_INTERVAL`].
 //!
 //! For a retry, the caller can usually read the counts again. The exception is counts in *fallback counters*, the
 //! temporary counters that a node uses when it can reach no copy of a key. The caller *withdraws* (removes) those
@@ -29,28 +29,28 @@ use tollgate_limit::{Nanos, NodeId, SLOT_COUNT, Series, SlotId, SlotSet};
 
 use crate::series_transfer::WaitingSeries;
 
-/// The most slots in one report.
-pub const REPORT_SLOTS: usize = 256;
+/// The most slots in one backfill.
+pub const BACKFILL_SLOTS: usize = 256;
 
-/// The most reports in flight. Further slots keep waiting.
-pub const MAX_REPORTS: usize = 64;
+/// The most backfills in flight. Further slots keep waiting.
+pub const MAX_BACKFILLS: usize = 64;
 
 /// The most series that may be withdrawn. Further ones stay in the fallback counters, which evict the least used first.
 pub const MAX_WITHDRAWN: usize = 65_536;
 
-/// The least time between two reports of a slot without refunds.
-pub const REPORT_INTERVAL: Nanos = Nanos::from_millis(1_000);
+/// The least time between two backfills of a slot without refunds.
+pub const BACKFILL_INTERVAL: Nanos = Nanos::from_millis(1_000);
 
-/// How long to wait for an acknowledgement before a report counts as failed. A peer that no longer holds the slots
-/// does not acknowledge their report, so a leaving node may have to wait this long.
-pub const REPORT_TIMEOUT: Nanos = Nanos::from_millis(1_000);
+/// How long to wait for an acknowledgement before a backfill counts as failed. A peer that no longer holds the slots
+/// does not acknowledge their backfill, so a leaving node may have to wait this long.
+pub const BACKFILL_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 
 /// The most slots whose owner one poll looks up.
 const MAX_SCANNED: usize = 4_096;
 
-/// Where a slot's report goes.
+/// Where a slot's backfill goes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ReportTo {
+pub enum BackfillTo {
     /// To the owner, which is reachable.
     Peer(NodeId),
     /// To this node, which now holds the slot.
@@ -59,28 +59,28 @@ pub enum ReportTo {
     Later,
 }
 
-/// A report to build and send. Pass it back to [`ReportScheduler::handle_sent`] or [`ReportScheduler::handle_unsent`].
+/// A backfill to build and send. Pass it back to [`BackfillScheduler::handle_sent`] or [`BackfillScheduler::handle_unsent`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
-pub struct Report {
+pub struct Backfill {
     /// The owner. `None` means this node, which merges its fallback counters and `kept` into its own store.
     pub to: Option<NodeId>,
-    /// The slots to be reported.
+    /// The slots to be backfilled.
     pub slots: SlotSet,
-    /// The withdrawn series that the scheduler has kept from a failed report of these slots. Send them again.
+    /// The withdrawn series that the scheduler has kept from a failed backfill of these slots. Send them again.
     pub kept: Vec<Series>,
-    /// The most series that the caller may withdraw for this report. If it must leave some, it marks their slots again.
+    /// The most series that the caller may withdraw for this backfill. If it must leave some, it marks their slots again.
     pub room: usize,
 }
 
-/// The slots with unreported counts, and the reports in flight.
+/// The slots with owed counts, and the backfills in flight.
 #[derive(Debug, Default)]
-pub struct ReportScheduler {
+pub struct BackfillScheduler {
     /// Slots that other threads have marked. Each poll moves them to `waiting`.
-    due_marks: Arc<UnreportedSlots>,
+    due_marks: Arc<OwedSlots>,
     /// Marked slots that bypass the throttle, because a charge was refunded. Until the owner learns of a refund, it may
     /// refuse checks that it should admit.
-    urgent_marks: Arc<UnreportedSlots>,
+    urgent_marks: Arc<OwedSlots>,
     waiting: SlotSet,
     in_flight: InFlight,
     throttle: Throttle,
@@ -90,8 +90,8 @@ pub struct ReportScheduler {
     next_shard: usize,
 }
 
-impl ReportScheduler {
-    /// A scheduler with nothing to report.
+impl BackfillScheduler {
+    /// A scheduler with nothing to backfill.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -99,34 +99,34 @@ impl ReportScheduler {
 
     /// The set in which other threads mark a slot after counting in it.
     #[must_use]
-    pub fn due_marks(&self) -> Arc<UnreportedSlots> {
+    pub fn due_marks(&self) -> Arc<OwedSlots> {
         Arc::clone(&self.due_marks)
     }
 
-    /// The set of urgent slots, which skip [`REPORT_INTERVAL`]. After a refund, mark the slot in `due_marks` first
+    /// The set of urgent slots, which skip [`BACKFILL_INTERVAL`]. After a refund, mark the slot in `due_marks` first
     /// and then here. A poll reads the sets in the opposite order, so a slot that it finds urgent is also due.
     #[must_use]
-    pub fn urgent_marks(&self) -> Arc<UnreportedSlots> {
+    pub fn urgent_marks(&self) -> Arc<OwedSlots> {
         Arc::clone(&self.urgent_marks)
     }
 
-    /// The next report to build; call it until `None`. `destination_of` looks up where a slot's report would go.
-    pub fn poll_report(
+    /// The next backfill to build; call it until `None`. `destination_of` looks up where a slot's backfill would go.
+    pub fn poll_backfill(
         &mut self,
         now: Nanos,
-        destination_of: impl FnMut(SlotId) -> ReportTo,
-    ) -> Option<Report> {
+        destination_of: impl FnMut(SlotId) -> BackfillTo,
+    ) -> Option<Backfill> {
         self.collect_marks();
         self.throttle.expire(now);
-        self.retry_if(|report| report.sent_at.saturating_add(REPORT_TIMEOUT) <= now);
-        if self.in_flight.reports.len() >= MAX_REPORTS || self.waiting.is_empty() {
+        self.retry_if(|backfill| backfill.sent_at.saturating_add(BACKFILL_TIMEOUT) <= now);
+        if self.in_flight.backfills.len() >= MAX_BACKFILLS || self.waiting.is_empty() {
             return None;
         }
         let scan = self.scan(destination_of);
         let to = match scan.destination {
-            ReportTo::Peer(peer) => Some(peer),
-            ReportTo::Here => None,
-            ReportTo::Later => {
+            BackfillTo::Peer(peer) => Some(peer),
+            BackfillTo::Here => None,
+            BackfillTo::Later => {
                 // No scanned slot has a reachable owner, so the next poll continues from here.
                 self.next_shard = scan.last_shard;
                 return None;
@@ -137,7 +137,7 @@ impl ReportScheduler {
         self.throttle.start(now, &slots);
         let room = MAX_WITHDRAWN.saturating_sub(self.withdrawn_count());
         let kept = self.retry_buffer.remove(now, &slots);
-        Some(Report {
+        Some(Backfill {
             to,
             slots,
             kept,
@@ -145,25 +145,25 @@ impl ReportScheduler {
         })
     }
 
-    /// Records that a report is sent in `frames` frames, and returns their numbers.
+    /// Records that a backfill is sent in `frames` frames, and returns their numbers.
     ///
-    /// `withdrawn` is all its series from fallback counters: [`Report::kept`] and those newly withdrawn. A report
+    /// `withdrawn` is all its series from fallback counters: [`Backfill::kept`] and those newly withdrawn. A backfill
     /// to this node, or one without frames, is complete at once.
     pub fn handle_sent(
         &mut self,
         now: Nanos,
-        report: Report,
+        backfill: Backfill,
         (frames, withdrawn): (u64, Vec<Series>),
     ) -> Range<u64> {
         let first = self.next_frame;
-        let Some(to) = report.to.filter(|_| frames > 0) else {
+        let Some(to) = backfill.to.filter(|_| frames > 0) else {
             return first..first;
         };
         self.next_frame = first.saturating_add(frames);
         let numbers = first..self.next_frame;
-        self.in_flight.insert(SentReport {
+        self.in_flight.insert(SentBackfill {
             to,
-            slots: report.slots,
+            slots: backfill.slots,
             unacked_frames: numbers.clone(),
             sent_at: now,
             withdrawn,
@@ -171,22 +171,22 @@ impl ReportScheduler {
         numbers
     }
 
-    /// Schedules a retry of a report that could not be sent. `withdrawn` is as in [`handle_sent`](Self::handle_sent).
-    pub fn handle_unsent(&mut self, now: Nanos, report: &Report, withdrawn: Vec<Series>) {
-        self.schedule_retry(now, &report.slots, withdrawn);
+    /// Schedules a retry of a backfill that could not be sent. `withdrawn` is as in [`handle_sent`](Self::handle_sent).
+    pub fn handle_unsent(&mut self, now: Nanos, backfill: &Backfill, withdrawn: Vec<Series>) {
+        self.schedule_retry(now, &backfill.slots, withdrawn);
     }
 
     /// Records a peer's acknowledgement of one frame. Frames are acknowledged in order.
-    pub fn handle_reported(&mut self, peer: &NodeId, number: u64) {
+    pub fn handle_acknowledged(&mut self, peer: &NodeId, number: u64) {
         self.in_flight.acknowledge(peer, number);
     }
 
-    /// Schedules a retry of a peer's unacknowledged reports, after its stream closed or it restarted.
+    /// Schedules a retry of a peer's unacknowledged backfills, after its stream closed or it restarted.
     pub fn handle_disconnected(&mut self, peer: &NodeId) {
-        self.retry_if(|report| report.to == *peer);
+        self.retry_if(|backfill| backfill.to == *peer);
     }
 
-    /// Ends the current [`REPORT_INTERVAL`] of every slot, so that a leaving node reports everything at once.
+    /// Ends the current [`BACKFILL_INTERVAL`] of every slot, so that a leaving node backfills everything at once.
     pub fn clear_throttle(&mut self) {
         self.throttle = Throttle::default();
     }
@@ -194,12 +194,12 @@ impl ReportScheduler {
     /// Whether no slot is marked, waiting or in flight.
     #[must_use]
     pub fn is_all_acknowledged(&self) -> bool {
-        self.in_flight.reports.is_empty() && self.waiting.is_empty() && self.due_marks.is_empty()
+        self.in_flight.backfills.is_empty() && self.waiting.is_empty() && self.due_marks.is_empty()
     }
 
-    /// All slots for which [`is_unreported`](Self::is_unreported) is true.
+    /// All slots for which [`is_owed`](Self::is_owed) is true.
     #[must_use]
-    pub fn unreported_slots(&self) -> SlotSet {
+    pub fn owed_slots(&self) -> SlotSet {
         let mut slots = self.due_marks.snapshot();
         slots.extend(&self.waiting);
         slots.extend(&self.in_flight.slots);
@@ -208,7 +208,7 @@ impl ReportScheduler {
 
     /// Whether the owner may lack counts of this slot. If so, they must not be deleted.
     #[must_use]
-    pub fn is_unreported(&self, slot: SlotId) -> bool {
+    pub fn is_owed(&self, slot: SlotId) -> bool {
         self.waiting.contains(slot)
             || self.in_flight.slots.contains(slot)
             || self.due_marks.contains(slot)
@@ -221,7 +221,7 @@ impl ReportScheduler {
         in_flight.saturating_add(self.retry_buffer.len)
     }
 
-    /// How many slots wait for a report. This omits those in flight, and those marked since the last poll.
+    /// How many slots wait for a backfill. This omits those in flight, and those marked since the last poll.
     #[must_use]
     pub fn waiting_slot_count(&self) -> usize {
         self.waiting.len()
@@ -234,23 +234,23 @@ impl ReportScheduler {
         self.due_marks.take_into(&mut self.waiting);
     }
 
-    /// Chooses the slots of one report. Scans the waiting slots that are neither throttled nor in flight, from
+    /// Chooses the slots of one backfill. Scans the waiting slots that are neither throttled nor in flight, from
     /// `next_shard` and wrapping around.
-    fn scan(&self, mut destination_of: impl FnMut(SlotId) -> ReportTo) -> Scan {
+    fn scan(&self, mut destination_of: impl FnMut(SlotId) -> BackfillTo) -> Scan {
         let mut eligible = self.waiting.without(&self.throttle.slots);
         eligible.subtract(&self.in_flight.slots);
         let shard_of = |slot: &SlotId| slot.index() / SLOTS_PER_SHARD;
         let ahead = eligible.iter().filter(|it| shard_of(it) >= self.next_shard);
         let wrapped = eligible.iter().filter(|it| shard_of(it) < self.next_shard);
         let mut scan = Scan {
-            destination: ReportTo::Later,
+            destination: BackfillTo::Later,
             slots: Vec::new(),
             last_shard: self.next_shard,
         };
         for slot in ahead.chain(wrapped).take(MAX_SCANNED) {
             scan.last_shard = shard_of(&slot);
             let destination = destination_of(slot);
-            if destination == ReportTo::Later {
+            if destination == BackfillTo::Later {
                 continue;
             }
             // The first slot with a reachable owner sets the destination, and later ones with the same one join it.
@@ -258,16 +258,16 @@ impl ReportScheduler {
                 scan.destination = destination;
                 scan.slots.push(slot);
             }
-            if scan.slots.len() >= REPORT_SLOTS {
+            if scan.slots.len() >= BACKFILL_SLOTS {
                 break;
             }
         }
         scan
     }
 
-    fn retry_if(&mut self, has_failed: impl Fn(&SentReport) -> bool) {
-        for report in self.in_flight.remove_if(has_failed) {
-            self.schedule_retry(report.sent_at, &report.slots, report.withdrawn);
+    fn retry_if(&mut self, has_failed: impl Fn(&SentBackfill) -> bool) {
+        for backfill in self.in_flight.remove_if(has_failed) {
+            self.schedule_retry(backfill.sent_at, &backfill.slots, backfill.withdrawn);
         }
     }
 
@@ -280,77 +280,81 @@ impl ReportScheduler {
     }
 }
 
-/// The slots that a scan has chosen for one report.
+/// The slots that a scan has chosen for one backfill.
 struct Scan {
     /// `Later` if no scanned slot has a reachable owner.
-    destination: ReportTo,
+    destination: BackfillTo,
     slots: Vec<SlotId>,
     last_shard: usize,
 }
 
-/// The reports that await acknowledgement. Each travels as consecutively numbered frames.
+/// The backfills that await acknowledgement. Each travels as consecutively numbered frames.
 #[derive(Debug, Default)]
 struct InFlight {
-    reports: Vec<SentReport>,
-    /// The slots of all `reports`.
+    backfills: Vec<SentBackfill>,
+    /// The slots of all `backfills`.
     slots: SlotSet,
-    /// The total length of [`SentReport::withdrawn`] over all `reports`.
+    /// The total length of [`SentBackfill::withdrawn`] over all `backfills`.
     withdrawn_count: usize,
 }
 
 #[derive(Debug)]
-struct SentReport {
+struct SentBackfill {
     to: NodeId,
     slots: SlotSet,
     unacked_frames: Range<u64>,
     sent_at: Nanos,
-    /// The counts in the report that this node has no other copy of. A retry needs them.
+    /// The counts in the backfill that this node has no other copy of. A retry needs them.
     withdrawn: Vec<Series>,
 }
 
 impl InFlight {
-    fn insert(&mut self, report: SentReport) {
-        self.slots.extend(&report.slots);
-        self.withdrawn_count = self.withdrawn_count.saturating_add(report.withdrawn.len());
-        self.reports.push(report);
+    fn insert(&mut self, backfill: SentBackfill) {
+        self.slots.extend(&backfill.slots);
+        self.withdrawn_count = self
+            .withdrawn_count
+            .saturating_add(backfill.withdrawn.len());
+        self.backfills.push(backfill);
     }
 
-    /// Records that `peer` has received a frame, and removes the report if that was its last.
+    /// Records that `peer` has received a frame, and removes the backfill if that was its last.
     fn acknowledge(&mut self, peer: &NodeId, frame: u64) {
         let awaits_frame =
-            |it: &&mut SentReport| it.to == *peer && it.unacked_frames.start == frame;
-        let Some(report) = self.reports.iter_mut().find(awaits_frame) else {
+            |it: &&mut SentBackfill| it.to == *peer && it.unacked_frames.start == frame;
+        let Some(backfill) = self.backfills.iter_mut().find(awaits_frame) else {
             return;
         };
         // Remove the acknowledged frame from the start of the range.
-        report.unacked_frames.next();
-        if report.unacked_frames.is_empty() {
+        backfill.unacked_frames.next();
+        if backfill.unacked_frames.is_empty() {
             self.remove_if(|it| it.unacked_frames.is_empty());
         }
     }
 
-    fn remove_if(&mut self, matches: impl Fn(&SentReport) -> bool) -> Vec<SentReport> {
-        let removed: Vec<_> = self.reports.extract_if(.., |it| matches(it)).collect();
-        for report in &removed {
-            self.slots.subtract(&report.slots);
-            self.withdrawn_count = self.withdrawn_count.saturating_sub(report.withdrawn.len());
+    fn remove_if(&mut self, matches: impl Fn(&SentBackfill) -> bool) -> Vec<SentBackfill> {
+        let removed: Vec<_> = self.backfills.extract_if(.., |it| matches(it)).collect();
+        for backfill in &removed {
+            self.slots.subtract(&backfill.slots);
+            self.withdrawn_count = self
+                .withdrawn_count
+                .saturating_sub(backfill.withdrawn.len());
         }
         removed
     }
 }
 
-/// The slots that were reported within the last [`REPORT_INTERVAL`].
+/// The slots that were backfilled within the last [`BACKFILL_INTERVAL`].
 #[derive(Debug, Default)]
 struct Throttle {
     slots: SlotSet,
-    /// When each slot may be reported again, in order.
+    /// When each slot may be backfilled again, in order.
     ends: VecDeque<(Nanos, SlotId)>,
 }
 
 impl Throttle {
     fn start(&mut self, now: Nanos, slots: &SlotSet) {
         self.slots.extend(slots);
-        let end = now.saturating_add(REPORT_INTERVAL);
+        let end = now.saturating_add(BACKFILL_INTERVAL);
         self.ends.extend(slots.iter().map(|slot| (end, slot)));
     }
 
@@ -361,7 +365,7 @@ impl Throttle {
     }
 }
 
-/// The withdrawn series of failed reports, until the next report of their slot.
+/// The withdrawn series of failed backfills, until the next backfill of their slot.
 #[derive(Debug, Default)]
 struct RetryBuffer {
     by_slot_number: BTreeMap<u16, Vec<WaitingSeries>>,
@@ -392,16 +396,16 @@ impl RetryBuffer {
 /// A shard is a run of slots that fills one word of a bitmap.
 const SLOTS_PER_SHARD: usize = 64;
 
-/// An atomic bitmap of slots with unreported counts, which threads that decide checks mark without a lock.
-/// INV-OWED-UNTIL-ACKNOWLEDGED: mark a slot after counting in it, so that the reporting task finds the count.
+/// An atomic bitmap of slots with owed counts, which threads that decide checks mark without a lock.
+/// INV-OWED-UNTIL-ACKNOWLEDGED: mark a slot after counting in it, so that the backfilling task finds the count.
 #[derive(Debug)]
-pub struct UnreportedSlots {
+pub struct OwedSlots {
     words: Box<[AtomicU64]>,
     /// Set after each mark, so that `words` need not be scanned while no slot is marked.
     any: AtomicBool,
 }
 
-impl UnreportedSlots {
+impl OwedSlots {
     /// Marks a slot that another node owns. Costs two atomic writes.
     pub fn mark(&self, slot: SlotId) {
         let (at, bit) = word_and_bit(slot);
@@ -453,7 +457,7 @@ impl UnreportedSlots {
     }
 }
 
-impl Default for UnreportedSlots {
+impl Default for OwedSlots {
     fn default() -> Self {
         Self {
             words: (0..SLOT_COUNT / SLOTS_PER_SHARD)

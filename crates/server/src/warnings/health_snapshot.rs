@@ -1,4 +1,4 @@
-//! Converts between what a node observes and its [`HealthReport`].
+//! Converts between what a node observes and its [`HealthSnapshot`].
 
 use std::cmp::Reverse;
 
@@ -6,19 +6,19 @@ use tollgate_config::RejectedFile;
 use tollgate_limit::{Nanos, NodeId, RecentAddresses};
 use tollgate_node::{Clock as _, DownMembers, LimitActivity, Node};
 use tollgate_wire::peer::health::{
-    Addresses, HealthReport, MEMBERS, SkippingLimit, UnmatchedLimit, WarningKind,
+    Addresses, HealthSnapshot, MEMBERS, SkippingLimit, UnmatchedLimit, WarningKind,
 };
 
 use super::{group, rejected_files};
 
-/// The most limits with each kind of problem in a report, and the most policies with addresses.
+/// The most limits with each kind of problem in a snapshot, and the most policies with addresses.
 pub(super) const MAX_ENTRIES: usize = 500;
 const MAX_REJECTED_FILES: usize = 100;
 /// An error can quote a value of any length.
 const MAX_ERROR_CHARS: usize = 1000;
 
-/// The parts of the report that the node observes: its clock, its callers and lost members.
-pub(crate) fn observe(node: &Node) -> HealthReport {
+/// The parts of the snapshot that the node observes: its clock, its callers and lost members.
+pub(crate) fn observe(node: &Node) -> HealthSnapshot {
     let (now, policies, down) = (node.now(), node.policies(), node.down_members());
     let limits = node.limit_activity().into_iter();
     let (applied, mut unused): (Vec<_>, Vec<_>) = limits.partition(|it| it.applied > 0);
@@ -32,7 +32,7 @@ pub(crate) fn observe(node: &Node) -> HealthReport {
         ))
     });
     let ages = down.ages(now);
-    let mut report = HealthReport {
+    let mut snapshot = HealthSnapshot {
         unix_ms: node.clock().unix_millis(now),
         down: ages
             .map(|(id, age)| (id.to_string(), age.ceil_millis()))
@@ -46,24 +46,29 @@ pub(crate) fn observe(node: &Node) -> HealthReport {
         skipping: skipping.take(MAX_ENTRIES).collect(),
         addresses: addresses.take(MAX_ENTRIES).collect(),
         caller_findings: node.caller_findings(),
-        ..HealthReport::default()
+        ..HealthSnapshot::default()
     };
     for activity in applied.iter().chain(&unused) {
-        add_matches(&mut report, activity);
+        add_matches(&mut snapshot, activity);
     }
-    report.unmatched.sort_by_key(|limit| Reverse(limit.checks));
-    report.unmatched.truncate(MAX_ENTRIES);
-    report.miscased_tiers.truncate(MAX_ENTRIES);
-    report.unlisted_tiers.truncate(MAX_ENTRIES);
-    report
+    snapshot
+        .unmatched
+        .sort_by_key(|limit| Reverse(limit.checks));
+    snapshot.unmatched.truncate(MAX_ENTRIES);
+    snapshot.miscased_tiers.truncate(MAX_ENTRIES);
+    snapshot.unlisted_tiers.truncate(MAX_ENTRIES);
+    snapshot
 }
 
-fn add_matches(report: &mut HealthReport, LimitActivity { limit, applied, .. }: &LimitActivity) {
-    let matches = limit.match_report();
+fn add_matches(
+    snapshot: &mut HealthSnapshot,
+    LimitActivity { limit, applied, .. }: &LimitActivity,
+) {
+    let matches = limit.match_snapshot();
     let policy = limit.policy().to_owned();
     if let Some(tier) = matches.miscased {
         let text = format!("in limit {policy}/{}, {tier}", limit.name());
-        report.miscased_tiers.push((policy.clone(), text));
+        snapshot.miscased_tiers.push((policy.clone(), text));
     }
     if let Some(value) = matches.unlisted {
         let text = format!(
@@ -71,12 +76,12 @@ fn add_matches(report: &mut HealthReport, LimitActivity { limit, applied, .. }: 
              `default`; add the value to the limit's tiers",
             limit.name()
         );
-        report.unlisted_tiers.push((policy.clone(), text));
+        snapshot.unlisted_tiers.push((policy.clone(), text));
     }
     match matches.unmatched {
-        None if *applied == 0 => report.only_matched.push(limit.counters_id()),
+        None if *applied == 0 => snapshot.only_matched.push(limit.counters_id()),
         None | Some(0) => {}
-        Some(checks) => report.unmatched.push(UnmatchedLimit {
+        Some(checks) => snapshot.unmatched.push(UnmatchedLimit {
             counters_id: limit.counters_id(),
             policy,
             name: limit.name().to_owned(),
@@ -86,7 +91,7 @@ fn add_matches(report: &mut HealthReport, LimitActivity { limit, applied, .. }: 
     }
 }
 
-pub(crate) fn add_rejected_files(report: &mut HealthReport, files: &[RejectedFile]) {
+pub(crate) fn add_rejected_files(snapshot: &mut HealthSnapshot, files: &[RejectedFile]) {
     for file in files.iter().take(MAX_REJECTED_FILES) {
         let error = file.error.to_string();
         let error = format!(
@@ -101,20 +106,20 @@ pub(crate) fn add_rejected_files(report: &mut HealthReport, files: &[RejectedFil
                  its limits do not apply, and requests under unknown policies go unchecked until you fix the file"
             ),
         };
-        report
+        snapshot
             .file_policies
             .insert(text.clone(), file.policies.clone());
-        report.add([WarningKind::PoliciesRejected.finding(text)]);
+        snapshot.add([WarningKind::PoliciesRejected.finding(text)]);
     }
 }
 
-pub(crate) fn down_members(report: &HealthReport, now: Nanos) -> DownMembers {
-    let ages = report.down.iter();
+pub(crate) fn down_members(snapshot: &HealthSnapshot, now: Nanos) -> DownMembers {
+    let ages = snapshot.down.iter();
     let ages = ages.filter_map(|(id, ms)| {
-        let address = *report.down_addresses.get(id)?;
+        let address = *snapshot.down_addresses.get(id)?;
         Some((NodeId::new(id)?, address, Nanos::from_millis(*ms)))
     });
-    DownMembers::new(now, ages, report.full_size)
+    DownMembers::new(now, ages, snapshot.full_size)
 }
 
 fn skipping_limit(LimitActivity { limit, skipped, .. }: &LimitActivity) -> Option<SkippingLimit> {

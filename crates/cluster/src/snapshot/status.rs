@@ -13,13 +13,13 @@ pub const LATENCY_BOUNDS_MICROS: [u64; 14] = [
 
 /// The cluster as one node sees it, and the health of that node.
 #[derive(Clone, Debug, Default)]
-pub struct StatusReport {
+pub struct StatusSnapshot {
     /// The fingerprint of the node's placement.
     pub placement: u64,
     /// The fingerprint of its policies.
     pub policies: u64,
     /// This node, and then the others by id.
-    pub members: Vec<MemberReport>,
+    pub members: Vec<MemberSnapshot>,
     /// Whether the node cannot reach a majority of the voters.
     pub minority: bool,
     /// The voters whose absence leaves this node or another member in a minority.
@@ -29,21 +29,21 @@ pub struct StatusReport {
     /// Problems with seeds, credentials, lost slots and memory. Each names the cause and the fix.
     pub problems: Vec<String>,
     pub switches: Switches,
-    pub replicas: ReplicaReport,
+    pub replicas: ReplicaSnapshot,
     /// `None` unless the node saves its counters.
-    pub persistence: Option<PersistenceReport>,
-    pub overrides: OverridesReport,
+    pub persistence: Option<PersistenceSnapshot>,
+    pub overrides: OverridesSnapshot,
 }
 
-impl StatusReport {
+impl StatusSnapshot {
     /// The members other than this node.
     #[must_use]
-    pub fn peers(&self) -> &[MemberReport] {
+    pub fn peers(&self) -> &[MemberSnapshot] {
         self.members.get(1..).unwrap_or_default()
     }
 
     /// The link to each peer.
-    pub fn links(&self) -> impl Iterator<Item = (&NodeId, &LinkReport)> {
+    pub fn links(&self) -> impl Iterator<Item = (&NodeId, &LinkSnapshot)> {
         self.peers()
             .iter()
             .map(|peer| (&peer.identity.node, &peer.link))
@@ -94,7 +94,7 @@ impl StatusReport {
 
 /// A member as one node sees it.
 #[derive(Clone, Debug)]
-pub struct MemberReport {
+pub struct MemberSnapshot {
     pub identity: Identity,
     /// `None` until the member has connected to this node.
     pub release: Option<String>,
@@ -108,12 +108,12 @@ pub struct MemberReport {
     /// The fingerprint of its policies, from its latest pong.
     pub policies: Option<u64>,
     /// Empty for the reporting node.
-    pub link: LinkReport,
+    pub link: LinkSnapshot,
 }
 
 /// The link to one peer.
 #[derive(Clone, Debug, Default)]
-pub struct LinkReport {
+pub struct LinkSnapshot {
     /// The shortest of the last three pings.
     pub round_trip: Option<Duration>,
     /// The member that relays packets because the direct link has failed.
@@ -128,7 +128,7 @@ pub struct LinkReport {
     /// Connections made to the peer.
     pub connects: u64,
     /// `None` if the peer holds no replica of this node's slots.
-    pub follower: Option<FollowerReport>,
+    pub follower: Option<FollowerSnapshot>,
 }
 
 /// A setting that is too short for a peer's round trip.
@@ -167,7 +167,7 @@ pub struct LatencyReading {
 
 /// Statistics on the replication backlog of one follower.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct FollowerReport {
+pub struct FollowerSnapshot {
     /// How long the oldest unsent change has waited.
     pub lag: Nanos,
     /// Series that wait to be sent.
@@ -187,7 +187,7 @@ pub struct Switches {
 
 /// Statistics on one node's replication and handoffs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReplicaReport {
+pub struct ReplicaSnapshot {
     /// Slots that this node owns and whose final delta has not arrived.
     pub incoming_slots: usize,
     /// Slots that this node still decides although another node owns them.
@@ -205,12 +205,12 @@ pub struct ReplicaReport {
     /// Received series that the store could not keep.
     pub lost: u64,
     /// Slots with counts that their owner has not acknowledged.
-    pub unreported_slots: usize,
+    pub owed_slots: usize,
 }
 
 /// The health of a node's persistence.
 #[derive(Clone, Debug, Default)]
-pub struct PersistenceReport {
+pub struct PersistenceSnapshot {
     /// The time since the last successful write. It grows while nothing changes.
     pub last_write_age: Option<Duration>,
     /// Why changes are not being saved.
@@ -225,7 +225,7 @@ pub struct PersistenceReport {
     pub incomplete: bool,
 }
 
-impl PersistenceReport {
+impl PersistenceSnapshot {
     /// One sentence for each problem. A node that `is_refused` gets no warning about missing
     /// counters, because the refusal causes that and has its own warning. `awaited` are the stopped
     /// nodes that have those counters.
@@ -263,7 +263,7 @@ impl PersistenceReport {
 
 /// A node's counts of overrides, and what keeps them from being applied or saved.
 #[derive(Clone, Debug, Default)]
-pub struct OverridesReport {
+pub struct OverridesSnapshot {
     /// Overrides and blocks.
     pub overrides: usize,
     /// Those that do not fit this node's policies, and so do not apply.
@@ -278,7 +278,7 @@ pub struct OverridesReport {
     pub damaged_file: Option<PathBuf>,
 }
 
-impl OverridesReport {
+impl OverridesSnapshot {
     /// One sentence for each problem.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
