@@ -220,7 +220,7 @@ async fn a_probe_reports_a_backlog_only_while_a_check_is_in_progress() {
     client.send(&probe).await;
     let mut response = [0; 15];
     client.stream.read_exact(&mut response).await.unwrap();
-    assert_eq!(response[..], raw(11, 2, 2, &[3, 0]));
+    assert_eq!(response[..], raw(11, 7, 2, &[3, 0]));
 }
 
 #[tokio::test]

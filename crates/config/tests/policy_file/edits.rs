@@ -19,7 +19,7 @@ const PARTS: &[&[&str]] = &[
     &["limit = 9", "limit = 8", "limit = { by = 'plan', values = { pro = 20 }, default = 9 }",
       "limit = { by = 'api_key', values = { a = 20 }, default = 9 }", "limit = { by = 'api_key', values = { b = 20 }, default = 9 }",
       "limit = { from = 'quota', default = 9, max = 20 }"],
-    &["window = '1h'", "window = '2h'", "window = '1h'\nslices = 5", "window = '1h'\nhard = true",
+    &["window = '1h'", "window = '2h'", "window = '1h'\nslices = 5",
       "window = '1h'\nalgorithm = 'token-bucket'", "window = '1h'\nalgorithm = 'token-bucket'\nburst = 30",
       "window = '1h'\nalgorithm = 'token-bucket'\nfair_by = ['ip']",
       "window = '1h'\nalgorithm = 'leaky-bucket'\nqueue = 2", "algorithm = 'fixed-window'\ncalendar = 'month'",

@@ -131,7 +131,7 @@ async fn an_unresponsive_node_is_disconnected() {
         ends,
         vec![Err(CheckError::DeadlineExceeded { deadline }); 3]
     );
-    assert_closed(mute.closed().await, 2);
+    assert_closed(mute.closed().await, tollgate_wire::client::CLOSE_WITHDRAWN);
     answered(&client).await;
 }
 

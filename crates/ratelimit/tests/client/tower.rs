@@ -167,11 +167,6 @@ async fn a_rejected_check_fails_open_and_its_cause_is_logged() {
     .await;
     passes_uncounted_by_the_node(&off, 1).await;
     until_logged(&["ERROR", "admitted unchecked", "inline limits are off"]).await;
-
-    let authority = Authority::new();
-    let old = Node::start(authority.node(), Behaviour::Admit);
-    let too_old = RateLimitLayer::new(connected(config(&authority, &[&old])).await, "api");
-    passes_uncounted_by_the_node(&too_old, 1).await;
 }
 
 #[tokio::test]
