@@ -50,7 +50,7 @@ pub(crate) use self::{
     connection::{Dialler, Replicate, run},
     health::Health,
     late_replies::HandledCharges,
-    requests::{PeerCheck, RequestGroup, RequestId, Response, SentRequest},
+    requests::{Attempt, RequestGroup, RequestId, Response, SentRequest},
     send_adjustments::AdjustmentRejected,
     send_queue::{MAX_SHAPES, Shape},
     session::open_stream,

@@ -24,7 +24,7 @@ use std::sync::{Arc, Weak, atomic::AtomicU64};
 use arc_swap::ArcSwap;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::runtime::Handle;
-use tollgate_cluster::{ClusterName, REPLACED_AFTER};
+use tollgate_cluster::{ClusterName, REPLACED_AFTER, cluster_fingerprint};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_telemetry::Traffic;
 use tollgate_wire::{
@@ -32,12 +32,13 @@ use tollgate_wire::{
     version::Protocol,
 };
 
-pub(crate) use self::check_dedup::Callers;
+use self::check_dedup::Callers;
 use self::stream::{Stream, StreamKind};
 use crate::{
     adjustments::router::AdjustmentRouter,
-    check::CheckContext,
+    check::{CheckContext, EntryNode},
     clock::Clock as _,
+    config::NodeConfig,
     gossip::{ConnectionKind, Introductions},
     operator_state::OperatorState,
     owner::LocalNode,
@@ -54,28 +55,56 @@ use crate::{
 
 #[derive(Debug)]
 pub(crate) struct PeerServer {
-    pub(crate) local: Arc<LocalNode>,
-    pub(crate) cluster: ClusterName,
+    local: Arc<LocalNode>,
+    cluster: ClusterName,
     pub(crate) cluster_fingerprint: u64,
     pub(crate) policies_fingerprint: AtomicU64,
-    pub(crate) view: Arc<ArcSwap<View>>,
-    pub(crate) routes: Arc<RouteTable>,
+    view: Arc<ArcSwap<View>>,
+    routes: Arc<RouteTable>,
     /// Weak, because the router keeps gossip running, and a peer's stream can outlive the node.
-    pub(crate) router: Weak<AdjustmentRouter>,
-    pub(crate) checks: Weak<CheckContext>,
-    pub(crate) operator_state: Arc<OperatorState>,
-    pub(crate) statuses: Arc<StatusBoard>,
+    router: Weak<AdjustmentRouter>,
+    checks: Weak<CheckContext>,
+    operator_state: Arc<OperatorState>,
+    statuses: Arc<StatusBoard>,
     /// Passes newly seen nodes and connections to gossip.
-    pub(crate) introductions: Introductions,
+    introductions: Introductions,
     /// Each peer's recent requests, by which duplicates are recognised.
     pub(crate) callers: Callers,
-    pub(crate) spans: Arc<Spans>,
-    pub(crate) traffic: Arc<Traffic>,
+    spans: Arc<Spans>,
+    traffic: Arc<Traffic>,
     /// The single-threaded runtime, for work whose order matters across tasks.
-    pub(crate) main_runtime: Handle,
+    main_runtime: Handle,
 }
 
 impl PeerServer {
+    /// Call it on the main runtime.
+    pub(crate) fn new(
+        config: &NodeConfig,
+        entry_node: &EntryNode,
+        router: &Arc<AdjustmentRouter>,
+        routes: &Arc<RouteTable>,
+        operator_state: &Arc<OperatorState>,
+        spans: &Arc<Spans>,
+    ) -> Self {
+        Self {
+            local: Arc::clone(&router.local),
+            cluster: config.cluster.clone(),
+            cluster_fingerprint: cluster_fingerprint(&config.cluster, &config.hash_key),
+            policies_fingerprint: AtomicU64::new(entry_node.policies.load().fingerprint()),
+            view: router.control.views(),
+            routes: Arc::clone(routes),
+            router: Arc::downgrade(router),
+            checks: Arc::downgrade(&entry_node.context),
+            operator_state: Arc::clone(operator_state),
+            statuses: Arc::clone(&router.statuses),
+            introductions: router.control.introductions(),
+            callers: Callers::new(config.timeouts.check_deadline),
+            spans: Arc::clone(spans),
+            traffic: Arc::clone(&entry_node.traffic),
+            main_runtime: Handle::current(),
+        }
+    }
+
     /// Records a peer's status, and passes the identities in it that the view lacks to gossip.
     fn handle_status(
         &self,

@@ -289,9 +289,9 @@ impl Traffic {
             }
             Query::Tap(filter) => QueryReply::Tap(json(&self.tap, filter).unwrap_or_default()),
             Query::Traffic { step_ms, lag_ms } => {
-                QueryReply::Traffic(Box::new(self.full_report(now, *step_ms, *lag_ms)))
+                QueryReply::Traffic(Box::new(self.full_snapshot(now, *step_ms, *lag_ms)))
             }
-            Query::Tenants => QueryReply::Tenants(self.tenant_report(now, store)),
+            Query::Tenants => QueryReply::Tenants(self.tenant_snapshot(now, store)),
             Query::Refusals(keys) => QueryReply::Refusals(
                 keys.iter()
                     .map(|key| self.refusals.read(now, *key))
@@ -301,7 +301,7 @@ impl Traffic {
         }
     }
 
-    fn tenant_report(&self, now: Nanos, store: &Store) -> TenantSnapshot {
+    fn tenant_snapshot(&self, now: Nanos, store: &Store) -> TenantSnapshot {
         let parts = self.tenant_names.parts().into_iter();
         let refusals = parts.map(|part| (part, self.refusals.read(now, part).count));
         TenantSnapshot {
@@ -316,7 +316,7 @@ impl Traffic {
         }
     }
 
-    fn full_report(&self, now: Nanos, step_ms: u32, lag_ms: u32) -> TrafficSnapshot {
+    fn full_snapshot(&self, now: Nanos, step_ms: u32, lag_ms: u32) -> TrafficSnapshot {
         let steps = Steps {
             length_ms: step_ms.into(),
             // The last complete step ended `lag_ms` ago, so the current step has lasted that long.

@@ -16,7 +16,7 @@ use super::{
     retry_loop::Retry,
     running_check::{CheckParams, CounterRequests, Finality, GroupOutcome, RunningCheck},
 };
-use crate::link::{Link, PeerCheck, RequestGroup, RequestId, Response, SentRequest};
+use crate::link::{Attempt, Link, RequestGroup, RequestId, Response, SentRequest};
 
 /// The failure for any peer that cannot be asked now. As with an open circuit breaker, the next step is the standby.
 pub(super) const PEER_UNAVAILABLE: Failure = Failure::BreakerOpen;
@@ -101,15 +101,14 @@ impl Forward {
         // The link extends the wait if the owner says that it is working on the check. That must leave time to decide
         // on this node.
         let last_moment = check_deadline.saturating_sub(LOCAL_DECISION_RESERVE.into());
-        let check = PeerCheck {
-            group: self.group(),
+        let attempt = Attempt {
             deadline,
             extended_deadline: (self.route == Route::Owner).then(|| last_moment.max(deadline)),
             route: self.route,
             retry_of,
             trace: self.params.trace,
         };
-        self.link.send(now, check)
+        self.link.send(now, self.group(), attempt)
     }
 
     /// Waits for the response to the first attempt, and retries until a node has decided or nothing is left to try.

@@ -40,10 +40,9 @@ pub(crate) struct RequestGroup<'a> {
     pub(crate) is_provisional: bool,
 }
 
-/// A group of limits as it is sent to a peer.
+/// How a [`RequestGroup`] is sent to a peer once.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PeerCheck<'a> {
-    pub(crate) group: RequestGroup<'a>,
+pub(crate) struct Attempt {
     pub(crate) deadline: Nanos,
     /// Replaces `deadline` if the peer replies that it is waiting for the key's counters, or for another node.
     pub(crate) extended_deadline: Option<Nanos>,
@@ -52,6 +51,19 @@ pub(crate) struct PeerCheck<'a> {
     /// The number of an earlier attempt, by which the peer deduplicates this one.
     pub(crate) retry_of: Option<u64>,
     pub(crate) trace: Option<TraceContext>,
+}
+
+impl Attempt {
+    /// A first attempt, without a trace or an extension.
+    pub(crate) const fn new(route: Route, deadline: Nanos) -> Self {
+        Self {
+            deadline,
+            extended_deadline: None,
+            route,
+            retry_of: None,
+            trace: None,
+        }
+    }
 }
 
 /// What the caller of a request receives: the content of the peer's reply, or a failure.
@@ -124,26 +136,31 @@ impl Waiter {
 
 impl Link {
     /// Sends a check. Returns `None` if the link is not usable or a queue is full.
-    pub(crate) fn send(&self, now: Nanos, check: PeerCheck<'_>) -> Option<SentRequest> {
-        let (deadline, requests) = (check.deadline, check.group.requests);
-        let extended_deadline = check.extended_deadline.unwrap_or(deadline);
+    pub(crate) fn send(
+        &self,
+        now: Nanos,
+        group: RequestGroup<'_>,
+        attempt: Attempt,
+    ) -> Option<SentRequest> {
+        let (deadline, requests) = (attempt.deadline, group.requests);
+        let extended_deadline = attempt.extended_deadline.unwrap_or(deadline);
         let head = CheckHead {
             budget_micros: budget_micros(now, extended_deadline),
-            mode: check.group.mode,
-            is_provisional: check.group.is_provisional,
+            mode: group.mode,
+            is_provisional: group.is_provisional,
             requests: u8::try_from(requests.len()).ok()?,
-            route: check.route,
+            route: attempt.route,
         };
-        let retry_of = check.retry_of;
+        let retry_of = attempt.retry_of;
         self.send_request(now, deadline, extended_deadline, retry_of, |writer, id| {
             let mut peer_requests = SmallVec::<PeerRequest, 2>::new();
             for request in requests {
                 peer_requests.push(writer.peer_request(request)?);
             }
-            if let Some(trace) = check.trace {
+            if let Some(trace) = attempt.trace {
                 writer.request(id, deadline, &Request::Trace(trace))?;
             }
-            let tenants = check.group.tenants;
+            let tenants = group.tenants;
             if tenants.is_empty() {
                 return writer.frame(id, deadline, |body| put_check(body, &head, peer_requests));
             }

@@ -3,11 +3,7 @@
 //! The transport starts first, then the control task (membership), then the data plane (checks and replication). The
 //! node answers checks at once; while it is joining, it forwards them or uses their fallback.
 
-use std::{
-    io,
-    sync::{Arc, atomic::AtomicU64},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt as _, future::join};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
@@ -16,7 +12,7 @@ use tokio::{
     runtime::Handle,
     sync::{Mutex, Semaphore, mpsc},
 };
-use tollgate_cluster::{Zone, cluster_fingerprint};
+use tollgate_cluster::Zone;
 use tollgate_limit::{OverrideIndex, Policies, SpecError};
 use tollgate_store::StoreConfig;
 use tollgate_telemetry::{Traffic, limit_worths};
@@ -37,7 +33,7 @@ use crate::{
     link::Dialler,
     operator_state::OperatorState,
     owner::LocalNode,
-    peer_server::{Callers, PeerServer, serve_peer},
+    peer_server::{PeerServer, serve_peer},
     persistence::{Persistence, Persister},
     replication::ReplicationDriver,
     routes::RouteTable,
@@ -207,8 +203,8 @@ impl NodeSetup {
         let config = &self.config;
         let shared = self.build_shared_state(boot, &policies, &network)?;
         let replication = Arc::new(shared.replication_driver());
-        let entry_node = Arc::new(shared.entry_node(config, Arc::clone(&policies)));
-        let server = Arc::new(shared.peer_server(config, &policies, &entry_node));
+        let entry_node = Arc::new(shared.entry_node(config, policies));
+        let server = Arc::new(shared.peer_server(config, &entry_node));
         let adjuster = shared.adjuster;
         Ok(Node {
             actions: Arc::new(Actions::new(config, &entry_node, &adjuster)?),
@@ -286,35 +282,16 @@ impl NodeSetup {
 }
 
 impl SharedState {
-    fn peer_server(
-        &self,
-        config: &NodeConfig,
-        policies: &Policies,
-        entry_node: &EntryNode,
-    ) -> PeerServer {
-        let Adjuster {
-            local,
-            routes,
+    fn peer_server(&self, config: &NodeConfig, entry_node: &EntryNode) -> PeerServer {
+        let Adjuster { routes, router, .. } = &*self.adjuster;
+        PeerServer::new(
+            config,
+            entry_node,
             router,
-            ..
-        } = &*self.adjuster;
-        PeerServer {
-            router: Arc::downgrade(router),
-            checks: Arc::downgrade(&entry_node.context),
-            statuses: Arc::clone(&router.statuses),
-            introductions: router.control.introductions(),
-            local: Arc::clone(local),
-            cluster: config.cluster.clone(),
-            cluster_fingerprint: cluster_fingerprint(&config.cluster, &config.hash_key),
-            policies_fingerprint: AtomicU64::new(policies.fingerprint()),
-            view: router.control.views(),
-            routes: Arc::clone(routes),
-            operator_state: Arc::clone(&self.operator_state),
-            callers: Callers::new(config.timeouts.check_deadline),
-            spans: Arc::clone(&self.spans),
-            traffic: Arc::clone(&self.traffic),
-            main_runtime: Handle::current(),
-        }
+            routes,
+            &self.operator_state,
+            &self.spans,
+        )
     }
 
     fn replication_driver(&self) -> ReplicationDriver {

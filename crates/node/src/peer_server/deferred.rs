@@ -37,7 +37,7 @@ use super::{
 };
 use crate::{
     clock::Clock as _,
-    link::{HandledCharges, Link, PeerCheck, RequestGroup, Response, SentRequest},
+    link::{Attempt, HandledCharges, Link, RequestGroup, Response, SentRequest},
     spans::OpenSpan,
 };
 
@@ -396,15 +396,11 @@ impl DeferredCheck {
             link: self.origin.caller.link,
             number: self.origin.number,
         };
-        let check = PeerCheck {
-            group: self.group(),
-            deadline: until,
-            extended_deadline: None,
-            route,
-            retry_of: None,
+        let attempt = Attempt {
             trace: self.span.map(|span| span.context),
+            ..Attempt::new(route, until)
         };
-        link.send(now, check)
+        link.send(now, self.group(), attempt)
     }
 
     async fn receive(&self, link: &Link, sent: SentRequest) -> Result<Answer, RelayError> {

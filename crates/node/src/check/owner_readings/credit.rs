@@ -31,7 +31,7 @@ use crate::{
     },
     clock::Clock as _,
     fallback_counters::FALLBACK_BOOT,
-    link::{AdjustmentRejected, Link, PeerCheck, RequestGroup, Response, SentRequest},
+    link::{AdjustmentRejected, Attempt, Link, RequestGroup, Response, SentRequest},
     routes::{Routes, Target},
 };
 
@@ -348,21 +348,15 @@ impl PendingReading {
         (link, sequence): (&Arc<Link>, u64),
         charge: &CounterRequest,
     ) -> Option<Self> {
-        let peek = PeerCheck {
-            group: RequestGroup {
-                requests: &[one_unit_of(charge)],
-                tenants: &[],
-                mode: Mode::Peek,
-                is_provisional: false,
-            },
-            deadline: now.saturating_add(READING_TIMEOUT),
-            extended_deadline: None,
-            route: Route::Owner,
-            retry_of: None,
-            trace: None,
+        let peek = RequestGroup {
+            requests: &[one_unit_of(charge)],
+            tenants: &[],
+            mode: Mode::Peek,
+            is_provisional: false,
         };
+        let attempt = Attempt::new(Route::Owner, now.saturating_add(READING_TIMEOUT));
         Some(Self {
-            request: link.send(now, peek)?,
+            request: link.send(now, peek, attempt)?,
             link: Arc::clone(link),
             sequence,
         })
