@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tollgate_limit::{KeyHash, LimitCheck, Nanos, Policies};
 use tollgate_wire::peer::health::{KeyLabel, ListedBan, MAX_LISTED_BANS};
 
-use crate::closed_keys::label;
+use crate::key_text::label;
 
 /// Longer attributes are left out, so that a full list fits in a health snapshot.
 const MAX_ATTRIBUTE_BYTES: usize = 512;

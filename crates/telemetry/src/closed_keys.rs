@@ -7,15 +7,15 @@ use std::{collections::BTreeMap, sync::OnceLock, task::Waker};
 
 use parking_lot::Mutex;
 use tollgate_limit::{
-    Attributes, CounterRequest, KeyHash, Limit, LimitCheck, Nanos, Outcome, Reason, RefusalCause,
-    Rule, Tenant, Verdict,
+    CounterRequest, KeyHash, LimitCheck, Nanos, Outcome, Reason, RefusalCause, Rule, Tenant,
+    Verdict,
 };
 use tollgate_wire::peer::{
     health::{ClosedKey, Closure, KeyLabel, Settlement},
     sharing::TenantName,
 };
 
-use crate::tenant_names::{display, shortened};
+use crate::key_text::label;
 
 /// The most pauses of one node, and the most debts. Further ones are not listed.
 const MAX_KEYS: usize = 100;
@@ -253,19 +253,6 @@ impl Drop for ClosedKeys {
 impl Debt {
     fn is_long(&self, now: Nanos) -> bool {
         self.end.saturating_sub(now) > self.rule.window().span()
-    }
-}
-
-/// The name of the key that `limit` gives these attributes, with credentials masked.
-pub fn key_label(limit: &Limit, attributes: &Attributes<'_>) -> KeyLabel {
-    label(limit, &display(limit.display_key(attributes)))
-}
-
-pub(crate) fn label(limit: &Limit, key_text: &str) -> KeyLabel {
-    KeyLabel {
-        policy: limit.policy().to_owned(),
-        limit: limit.name().to_owned(),
-        key: shortened(key_text),
     }
 }
 

@@ -36,7 +36,6 @@ use tollgate_limit::{
 };
 use tollgate_wire::peer::{KeyCounts, PeriodSnapshot, RefusedKey, TrafficSnapshot};
 
-pub(crate) use self::key_name::text_of;
 use self::{
     first_samples::FirstSamples,
     key_name::{AliasedKey, Aliases, KeyName},

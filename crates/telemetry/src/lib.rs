@@ -9,19 +9,22 @@ mod banned_keys;
 mod caller_problems;
 mod closed_keys;
 mod hot_keys;
+mod key_text;
 mod latencies;
 mod limit_memory;
 mod log_throttle;
 mod memory_warnings;
 mod refusal_history;
+mod retention;
 mod tenant_names;
 mod traffic;
 
 pub use self::{
     banned_keys::BannedKeys,
     caller_problems::CallerProblems,
-    closed_keys::{ClosedKeys, key_label},
+    closed_keys::ClosedKeys,
     hot_keys::{Draw, HotKeys, Sample},
+    key_text::key_label,
     latencies::Latencies,
     limit_memory::{limit_worth, limit_worths, memory_by_name},
     log_throttle::LogThrottle,

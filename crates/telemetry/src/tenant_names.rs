@@ -9,10 +9,8 @@ use parking_lot::Mutex;
 use tollgate_limit::{Attributes, KeyHash, LimitCheck, Nanos};
 use tollgate_wire::peer::sharing::{TenantName, TenantSnapshot};
 
-use crate::hot_keys::text_of;
+use crate::key_text::display;
 
-/// The most characters of a key or a tenant, so that a full report fits a frame.
-const MAX_TEXT_CHARS: usize = 160;
 /// With many tenants, names would otherwise be built and dropped faster than anyone reads them.
 const MIN_GENERATION: Nanos = Nanos::from_millis(1_000);
 
@@ -79,15 +77,4 @@ impl TenantNames {
             .copied()
             .collect()
     }
-}
-
-pub(crate) fn display<'a>(pairs: impl Iterator<Item = (&'a str, String)>) -> String {
-    let pairs: Vec<_> = pairs
-        .map(|(name, value)| (name.to_owned(), value))
-        .collect();
-    shortened(&text_of(&pairs))
-}
-
-pub(crate) fn shortened(text: &str) -> String {
-    text.chars().take(MAX_TEXT_CHARS).collect()
 }

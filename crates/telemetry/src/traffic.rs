@@ -28,6 +28,7 @@ use crate::{
     closed_keys::ClosedKeys,
     hot_keys::{HotKeys, RefusalKind},
     refusal_history::RefusalHistory,
+    retention::RETENTION,
     tenant_names::TenantNames,
 };
 
@@ -439,11 +440,6 @@ fn totals_of(tally: &Tally) -> CheckCounts {
         tally.allowed(DecidedBy::Fallback) + tally.refused(DecidedBy::Fallback),
     )
 }
-
-/// An hour plus a minute, because the longest report has 60 complete minutes and the current one.
-pub(crate) const RETENTION: Nanos = Nanos::from_millis(3_660_000);
-/// How long the refusals in shadow mode are kept, so that a trial can run overnight.
-pub(crate) const DAY: Nanos = Nanos::from_millis(86_400_000);
 
 /// Running totals, from which the number of checks in any recent span can be read. A sample takes 32 bytes.
 #[derive(Debug)]

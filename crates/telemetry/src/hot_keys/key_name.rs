@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tollgate_limit::{Attributes, KeyHash, LimitCheck, MAX_VALUE_LENGTH};
 
-/// The most characters that are kept of each attribute value.
-const MAX_VALUE_CHARS: usize = 64;
+use crate::key_text::{MAX_VALUE_CHARS, text_of};
+
 /// The most bytes of attributes that are kept in full for one key. An operator's override accepts no more.
 const MAX_ATTRIBUTE_BYTES: usize = 2_048;
 /// The most attributes of other keys that are reported with a refused key.
@@ -112,30 +112,6 @@ fn are_valid_in_override(attributes: &[(String, String)]) -> bool {
 /// Whether an operator's request accepts this value. A proxied request may have any value.
 fn is_valid_in_override(value: &str) -> bool {
     value.len() <= MAX_VALUE_LENGTH && !value.contains(char::is_control)
-}
-
-/// A key's display name, from the attributes that its limit counts by.
-pub(crate) fn text_of(attributes: &[(String, String)]) -> String {
-    let mut name = String::new();
-    for (attribute, value) in attributes {
-        if !name.is_empty() {
-            name.push_str(", ");
-        }
-        name.push_str(attribute);
-        name.push('=');
-        let mut chars = value.chars().map(|it| {
-            if it.is_control() {
-                char::REPLACEMENT_CHARACTER
-            } else {
-                it
-            }
-        });
-        name.extend(chars.by_ref().take(MAX_VALUE_CHARS));
-        if chars.next().is_some() {
-            name.push('…');
-        }
-    }
-    name
 }
 
 /// The number of most recently reported aliases that are certain to be known. At most twice as many are held.

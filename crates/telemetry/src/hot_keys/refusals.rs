@@ -12,7 +12,7 @@ use std::{
 use tollgate_limit::{KeyHash, Nanos, SpaceSaving};
 
 use super::key_name::KeyName;
-use crate::traffic::{DAY, RETENTION};
+use crate::retention::{DAY, RETENTION};
 
 /// How a record divides its time into slices.
 #[derive(Clone, Copy, Debug)]

@@ -7,8 +7,8 @@ use tollgate_wire::peer::{
     CheckCounts, LimitCounts, PeriodSnapshot, ShadowSnapshot, TrafficSnapshot,
 };
 
-use super::{DAY, History, LIMIT_INTERVAL, RECENT, Sample, Traffic, keep_busiest};
-use crate::hot_keys::RefusalKind;
+use super::{History, LIMIT_INTERVAL, RECENT, Sample, Traffic, keep_busiest};
+use crate::{hot_keys::RefusalKind, retention::DAY};
 
 const DAY_INTERVAL: Nanos = Nanos::from_millis(300_000);
 
