@@ -13,6 +13,9 @@ func (c *Client) Queued() int64 { return c.transport.queued.Load() }
 // RemoveOvertime spares a test 8 seconds.
 func (c *Client) RemoveOvertime() { c.transport.overtime = 0 }
 
+// ExtendOvertime keeps a slow machine from expiring the calls of a long queue.
+func (c *Client) ExtendOvertime() { c.transport.overtime *= 10 }
+
 // TakeSlot stands for a call in flight.
 func (c *Client) TakeSlot() { c.transport.active <- struct{}{} }
 

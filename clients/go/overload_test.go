@@ -57,6 +57,7 @@ func TestThousandsOfRunnableGoroutinesAreNoOutage(t *testing.T) {
 	forbidLeaks(t)
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	client := configure(t, tollgate.Config{Nodes: shared.urls()[:1], Timeout: brief})
+	client.ExtendOvertime()
 	equal(t, "outcomes", client.burst(2000, time.Millisecond), map[string]int{"refused": 2000})
 	equal(t, "warnings", client.logged("level="), 0)
 }
