@@ -223,6 +223,14 @@ impl Discovery {
         DiscoverySnapshot::new(now, &self.rounds, &self.join, known)
     }
 
+    /// The refusal that names a member of too old a release, unless another seed has taken this node in.
+    pub(super) fn old_member_in_the_way(&self) -> Option<&FetchError> {
+        let attempts = &self.rounds.attempts;
+        let mut errors = attempts.refusals().map(|(_address, error)| error);
+        let old = errors.find(|error| matches!(error, FetchError::OldMember(_)));
+        old.filter(|_| self.join.is_refused(attempts))
+    }
+
     /// Advances the join by what only a whole round can show: that the duplicate has stopped, that no address refuses
     /// this node any more, or that no member is active anywhere.
     fn conclude_urgent_round(&mut self, now: Nanos, round: &Round, known: &KnownMembers) {

@@ -349,6 +349,15 @@ fn a_node_that_is_too_old_shares_no_cluster_with_this_release() {
                 let ready = until("it listens", AGREE, || cluster.node(2).get("/readyz").ok());
                 assert_eq!(ready.status, 503);
                 assert!(cluster.node(2).check("192.0.2.1").unwrap().is_degraded());
+                // The old node is a seed, but it must not keep a member from restarting.
+                cluster.program = members.into();
+                cluster.stop(1);
+                cluster.restart(1);
+                until_settled(&cluster, &[0, 1]);
+                until("the status names the old node", AGREE, || {
+                    let view = cluster.node(1).get("/v1/cluster").ok()?;
+                    view.text.contains("a release before 0.11.0").then_some(())
+                });
             }
         }
     }

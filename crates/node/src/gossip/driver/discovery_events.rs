@@ -78,18 +78,14 @@ pub(super) fn handle_round(
         }
         RoundProgress::Response { address, result } => match result {
             Ok(list) => handle_list(local, now, urgency, address, *list),
-            Err(error) => {
-                if matches!(error, FetchError::OldMember(_))
-                    && local.identity().phase == Phase::Joining
-                {
-                    publisher.publish_join_failure(error.to_string());
-                }
-                handle_failure(local, now, address, error);
-            }
+            Err(error) => handle_failure(local, now, address, error),
         },
         RoundProgress::Done => {
             let known = known_members(local);
             publisher.publish_discovery(local.discovery.finish_round(now, &known));
+            if let Some(error) = local.discovery.old_member_in_the_way() {
+                publisher.publish_join_failure(error.to_string());
+            }
         }
     }
 }
