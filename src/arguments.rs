@@ -25,8 +25,8 @@ pub(crate) use self::{
     logs::{BacktestArguments, FollowArguments, ReplayArguments, SuggestArguments},
     node::NodeArguments,
     operator::{
-        ForgetArguments, KeyArguments, KeysCommand, KeysShowArguments, MembersCommand,
-        SwitchArguments, SwitchName, SwitchState,
+        ForgetArguments, KeyArguments, KeysCommand, KeysEraseArguments, KeysShowArguments,
+        MembersCommand, SwitchArguments, SwitchName, SwitchState,
     },
     overrides::{
         BlockArguments, ChangeArguments, ImportArguments, ImportDefaults, ListArguments,
@@ -113,7 +113,7 @@ pub(crate) enum Action {
     /// Print checks as they arrive, or test that a site's requests are limited
     #[command(after_help = details::TAP)]
     Tap(TapArguments),
-    /// Sum each key's usage from the nodes' event files
+    /// Sum each key's metered usage, from the cluster or from event files
     Usage(UsageArguments),
     /// Report the responses in a live access log, for limits with `statuses`
     #[command(after_help = details::FOLLOW)]

@@ -121,6 +121,7 @@ pub fn execute(line: CommandLine) -> Result<Exit, Failure> {
         Action::Keygen(arguments) => certs::keygen(&arguments),
         Action::Keys(KeysCommand::Show(arguments)) => on_runtime(keys::show(arguments)),
         Action::Keys(KeysCommand::Reset(arguments)) => on_runtime(keys::reset(arguments)),
+        Action::Keys(KeysCommand::Erase(arguments)) => on_runtime(keys::erase(arguments)),
         Action::Members(MembersCommand::Forget(forget)) => on_runtime(operator::forget(forget)),
         Action::Overrides(command) => on_runtime(overrides::run(command)),
         Action::Switch(arguments) => on_runtime(operator::switch(arguments)),
@@ -143,7 +144,7 @@ pub fn execute(line: CommandLine) -> Result<Exit, Failure> {
         Action::Tap(arguments) => on_runtime(tap::run(arguments)),
         Action::Follow(arguments) => on_runtime(follow::run(arguments)),
         Action::Bans(arguments) => on_runtime(bans::run(arguments)),
-        Action::Usage(arguments) => usage::run(&arguments),
+        Action::Usage(arguments) => on_runtime(usage::run(arguments)),
     }
 }
 

@@ -17,8 +17,8 @@ pub(super) const ONE_NODE: &str = "URL or HOST:PORT of the node";
 pub(super) const CHECK_TOKEN: &str = "File containing a token, if the node requires one for checks";
 pub(super) const READ_TOKEN: &str = "File containing a token with the role read or operator";
 
-/// The flags that have a variable.
-const FLAGS: [&str; 5] = ["to", "token-file", "ca-file", "cert-file", "key-file"];
+/// The ids of the flags that have a variable.
+const FLAGS: [&str; 5] = ["to", "token_file", "ca_file", "cert_file", "key_file"];
 
 /// The node that a command calls.
 #[derive(Debug, Args)]
@@ -96,12 +96,13 @@ pub(super) fn add_variables(command: Command) -> Command {
 /// Makes a variable such as `TOLLGATE_CA_FILE` the default of its flag. Unlike with clap's `env`, an empty one counts
 /// as unset, and a set one conflicts with no flag.
 fn with_variable(flag: Arg) -> Arg {
-    let Some(name) = flag.get_long().filter(|name| FLAGS.contains(name)) else {
+    let name = flag.get_id().as_str();
+    if !FLAGS.contains(&name) {
         return flag;
-    };
-    let variable = format!("TOLLGATE_{}", name.to_uppercase().replace('-', "_"));
+    }
+    let variable = format!("TOLLGATE_{}", name.to_uppercase());
     // A node reads this variable too, and its file may be private or removed after the start.
-    let is_optional = name == "token-file";
+    let is_optional = name == "token_file";
     let is_usable = |path: &Path| path.exists() && (!path.is_file() || File::open(path).is_ok());
     let help = flag.get_help().cloned().unwrap_or_default();
     let flag = flag

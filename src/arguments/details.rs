@@ -97,8 +97,8 @@ requests by a random User-Agent. If checks come without headers, as from /v1/che
 path, and cannot tell them from other traffic to that path.";
 
 pub(super) const BANS: &str = "\
-Owners know only hashes, so a node lists a key when it bans it for a response, or refuses it. A busy
-node samples those refusals. --json has the bans of limits in shadow mode as `shadow_bans`.";
+Owners know only hashes, so a node lists a key when it bans it for a response, or refuses it. In a
+flood, it samples those refusals. --json has the bans of limits in shadow mode as `shadow_bans`.";
 
 pub(super) const KEYS_SHOW: &str = "\
 Give the attribute that selects a tier too, such as plan=pro. Without it, each tier gets a row.

@@ -6,7 +6,7 @@ use clap::Args;
 use jiff::tz::TimeZone;
 use tollgate_events::usage::Period;
 
-use super::ConnectionArguments;
+use super::{ConnectionArguments, READ_TOKEN};
 
 #[derive(Debug, Args)]
 pub(crate) struct EventsArguments {
@@ -18,10 +18,16 @@ pub(crate) struct EventsArguments {
 }
 
 #[derive(Debug, Args)]
+// Here, `--to` is the end of the period.
+#[command(mut_arg("to", |flag| flag.long("node").conflicts_with("files")))]
+#[command(mut_arg("token_file", |flag| flag.help(READ_TOKEN)))]
 pub(crate) struct UsageArguments {
-    /// Event files or data directories of all nodes; - reads standard input
-    #[arg(value_name = "FILE", required = true)]
+    /// Event files or data directories of all nodes, to read instead of asking the cluster; - reads standard input
+    #[arg(value_name = "FILE")]
     pub(crate) files: Vec<PathBuf>,
+    /// Event files or data directories of nodes that are gone, to add to the cluster's usage
+    #[arg(long, value_name = "FILE", num_args = 1.., conflicts_with = "files")]
+    pub(crate) add: Vec<PathBuf>,
     /// Period of each row
     #[arg(long, value_name = "PERIOD", default_value = "month")]
     pub(crate) by: Period,
@@ -45,6 +51,8 @@ pub(crate) struct UsageArguments {
     pub(crate) metering_began: Option<String>,
     #[command(flatten)]
     pub(crate) format: UsageFormat,
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArguments,
 }
 
 #[derive(Debug, Args)]

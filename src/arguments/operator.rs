@@ -1,27 +1,43 @@
 //! The arguments of `tollgate keys`, `tollgate members` and `tollgate switch`.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand, ValueEnum, builder::ArgPredicate};
 use tollgate_limit::{DEFAULT_POLICY, NodeId};
 
-use super::{ConnectionArguments, details, pair};
+use super::{ConnectionArguments, details, pair, parse_duration};
 
 /// Subcommands of `tollgate keys`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeysCommand {
-    /// Show a customer's usage of all limits, or of one, without charging it
+    /// Show a customer's usage and refusals, for all limits or for one, without charging it
     #[command(after_help = details::KEYS_SHOW)]
     Show(KeysShowArguments),
     /// Reset one key's counter and lift its ban or pause
     Reset(KeyArguments),
+    /// Erase a customer from the history of refusals, bans and events
+    Erase(KeysEraseArguments),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct KeysShowArguments {
     #[command(flatten)]
     pub(crate) key: KeyArguments,
+    /// List all refusals of this period, such as 2d, instead of the last 20 rows
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "domain")]
+    pub(crate) since: Option<Duration>,
     /// Print the node's JSON instead of a table
     #[arg(long)]
     pub(crate) json: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct KeysEraseArguments {
+    /// The attribute that names the customer, such as customer=acme
+    #[arg(value_name = "NAME=VALUE", value_parser = pair)]
+    pub(crate) attribute: (String, String),
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArguments,
 }
 
 /// Subcommands of `tollgate members`.

@@ -34,7 +34,7 @@ pub(super) async fn run(arguments: EventsArguments) -> Result<Exit, Failure> {
         }
     }
     output::note(format_args!(
-        "this lists up to {MAX_LISTED_BANS} keys, and omits a ban after a restart until the key returns; `tollgate keys show` finds any"
+        "this lists up to {MAX_LISTED_BANS} keys; `tollgate keys show` finds any"
     ));
     for silent in warnings
         .iter()

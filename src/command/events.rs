@@ -6,6 +6,8 @@ use tollgate_logs::format::printable;
 use super::{Exit, Failure, operator::Target};
 use crate::{arguments::EventsArguments, output};
 
+const SHORTEST_FULL_LIST: usize = 100;
+
 pub(super) async fn run(arguments: EventsArguments) -> Result<Exit, Failure> {
     let target = Target::new(&arguments.connection)?;
     let list: ClusterEvents = target.get("/v1/cluster/events").await?;
@@ -22,6 +24,9 @@ pub(super) async fn run(arguments: EventsArguments) -> Result<Exit, Failure> {
             );
             output::line(printable(&line))?;
         }
+    }
+    if list.events.len() >= SHORTEST_FULL_LIST {
+        output::note("this lists up to 1,000 changes, and up to 100 events of each other type");
     }
     for (node, reason) in &list.missing {
         output::note(printable(&format!(

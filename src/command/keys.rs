@@ -1,6 +1,11 @@
 //! `tollgate keys`: shows all limits of one customer, or shows or resets one counter.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod history;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use http::Method;
 use serde::Deserialize;
@@ -14,6 +19,7 @@ use tollgate_api::{
 use tollgate_limit::{DEFAULT_POLICY, Nanos};
 use tollgate_logs::format::{Table, format_time, grouped, printable};
 
+pub(super) use self::history::erase;
 use super::{
     Exit, Failure,
     api_bodies::LimitResult,
@@ -28,8 +34,6 @@ use crate::{
 
 const HOW_TO_LIFT_A_BAN: &str =
     "only `tollgate keys reset` lifts the ban early; it also clears the usage";
-const HOW_TO_KEEP_REFUSALS: &str =
-    "`tollgate usage` counts older refusals, for the limits that have `meter = true`";
 const COUNTS_MISSING: &str = "counts may be missing (`tollgate status` names the cause)";
 const NO_USAGE: &str = "this key has no usage, override or block; check its spelling and case";
 
@@ -43,15 +47,19 @@ struct Counter {
 }
 
 pub(super) async fn show(
-    KeysShowArguments { key, json }: KeysShowArguments,
+    KeysShowArguments { key, since, json }: KeysShowArguments,
 ) -> Result<Exit, Failure> {
     let target = Target::new(&key.connection)?;
-    let response = target.send(Call::read(&path(&key)?)).await;
+    let mut path = path(&key)?;
+    if !names_one_counter(&key) {
+        path += &since_parameter(since);
+    }
+    let response = target.send(Call::read(&path)).await;
     let response = response.map_err(|failure| with_policy_advice(failure, key.limit.as_deref()))?;
     if names_one_counter(&key) {
         let counter: Counter = parse(&response)?;
         if !json {
-            show_counter(&key, &counter, &target).await?;
+            show_counter(&key, since, &counter, &target).await?;
             return Ok(Exit::Done);
         }
         print_json(&response)?;
@@ -63,13 +71,21 @@ pub(super) async fn show(
         note_missing_policies(usage.lacks_policy_files);
         match json {
             true => print_json(&response)?,
-            false => show_usage(&key, &usage)?,
+            false => show_usage(&key, since, &usage)?,
         }
     }
     Ok(Exit::Done)
 }
 
-fn show_usage(key: &KeyArguments, usage: &UsageBody) -> Result<(), Failure> {
+fn since_parameter(since: Option<Duration>) -> String {
+    since.map_or_else(String::new, |it| format!("&since={}ms", it.as_millis()))
+}
+
+fn show_usage(
+    key: &KeyArguments,
+    since: Option<Duration>,
+    usage: &UsageBody,
+) -> Result<(), Failure> {
     if key.attributes.iter().any(is_bare) {
         output::line(search_text(usage))?;
     } else {
@@ -81,13 +97,13 @@ fn show_usage(key: &KeyArguments, usage: &UsageBody) -> Result<(), Failure> {
             output::note(NO_USAGE);
         }
     }
-    note_refusal_history(usage);
-    Ok(())
+    show_history(usage, since)
 }
 
 /// Prints one counter. For a limit of a policy, the customer view adds its tiers and recent refusals.
 async fn show_counter(
     key: &KeyArguments,
+    since: Option<Duration>,
     counter: &Counter,
     target: &Target,
 ) -> Result<(), Failure> {
@@ -97,11 +113,14 @@ async fn show_counter(
     for (name, value) in &key.attributes {
         query.append_pair(&format!("attr.{name}"), value);
     }
-    let path = format!("/v1/usage?{}", query.finish());
-    let usage = match key.domain {
+    let path = format!("/v1/usage?{}{}", query.finish(), since_parameter(since));
+    let mut usage = match key.domain {
         Some(_) => UsageBody::default(),
         None => target.get(&path).await.unwrap_or_default(),
     };
+    if let Some(history) = &mut usage.refusal_history {
+        history.refusals.retain(|span| span.limit == state.name);
+    }
     let limit = usage.limits.iter().find(|limit| limit.name == state.name);
     let unknown = limit.map_or(body.assumed_tier.as_slice(), |limit| &limit.depends_on);
     output::line(counter_table(counter, unknown.is_empty()))?;
@@ -113,7 +132,7 @@ async fn show_counter(
         notes
             .chain(limit.tier.as_ref().and_then(unlisted_tier))
             .for_each(output::note);
-        note_refusal_history(&usage);
+        show_history(&usage, since)?;
     }
     for attribute in unknown {
         output::note(format_args!("warning: {}", unknown_size(attribute)));
@@ -131,22 +150,19 @@ fn refusals_text(limit: &LimitUsageBody) -> Option<String> {
     let plural = if refusals.count == 1 { "" } else { "s" };
     let whose = limit.tenant.as_ref().map_or("", |_| " of this tenant");
     Some(format!(
-        "refused {count} check{plural}{whose}, last at {last}"
+        "refused {count} check{plural}{whose} in the last hour, last at {last}"
     ))
 }
 
-/// Says how far back the refusals reach, and whose are missing.
-fn note_refusal_history(usage: &UsageBody) {
-    let Some(history) = &usage.refusal_history else {
-        return;
-    };
-    let reach = span(Some(history.covered_ms));
-    output::note(format_args!("refusals are known for the last {reach}"));
-    output::note(HOW_TO_KEEP_REFUSALS);
-    for (member, reason) in &history.missing {
-        let warning = format!("warning: the refusals of {member} are missing: {reason}");
-        output::note(printable(&warning));
-    }
+fn show_history(usage: &UsageBody, since: Option<Duration>) -> Result<(), Failure> {
+    let max_rows = since.map_or(history::DEFAULT_ROWS, |_| usize::MAX);
+    let mut history = usage.refusal_history.iter();
+    history.try_for_each(|it| history::show(it, max_rows))
+}
+
+fn was_refused(usage: &UsageBody) -> bool {
+    let mut history = usage.refusal_history.iter();
+    history.any(|it| !it.refusals.is_empty())
 }
 
 pub(super) async fn reset(key: KeyArguments) -> Result<Exit, Failure> {
@@ -326,6 +342,7 @@ fn is_in_use(limit: &LimitUsageBody) -> bool {
 fn has_usage(usage: &UsageBody) -> bool {
     let mut limits = usage.limits.iter();
     !usage.blocks.is_empty()
+        || was_refused(usage)
         || limits.any(|limit| is_in_use(limit) || limit.error.is_some() || limit.rule.is_none())
 }
 
@@ -358,7 +375,7 @@ fn search_text(usage: &UsageBody) -> String {
         parts.push(format!("{key}\n{}", limits_text(limits, &[])));
     }
     let mut notes = Vec::new();
-    if parts.is_empty() && unknown.is_empty() {
+    if parts.is_empty() && unknown.is_empty() && !was_refused(usage) {
         notes.push("no usage, override or block was found; check the spelling and case".to_owned());
     }
     if !paused.is_empty() {

@@ -68,7 +68,7 @@ pub use self::{
         ChangeKind, Fate, KeyAttribute, LimitChange, LimitOutline, SettingChange,
     },
     operator::{
-        BannedKey, BucketBody, ClusterEvents, ClusterRefusals, ClusterView, ClusterWarning,
+        BannedKey, BucketBody, ClusterEvents, ClusterHistory, ClusterView, ClusterWarning,
         ClusterWarnings, CounterError, CounterQuery, CounterView, EventMetrics, IdentifiedCounter,
         MemberPolicies, MemberTraffic, Metrics, Operator, PausedKey, Readiness, RecentEvent,
         ReloadMetrics, Switches, TenantBody, TenantSnapshots, TenantsBody, TrafficView,

@@ -32,7 +32,10 @@ use tollgate_limit::{
     Verdict,
 };
 pub use tollgate_wire::peer::health::WarningKind;
-use tollgate_wire::peer::{KeyRefusals, TrafficSnapshot};
+use tollgate_wire::peer::{
+    TrafficSnapshot,
+    history::{HistoryQuery, HistoryReply},
+};
 
 pub(crate) use self::metrics::ProtocolCount;
 pub use self::{
@@ -103,8 +106,18 @@ pub trait Operator: Send + Sync + 'static {
     /// Shows a call that was rejected before its check to the node's tap, if that is in use.
     fn tap_rejection(&self, protocol: &'static str, message: &str);
 
-    /// Asks every member for its recent refusals of these counters.
-    fn cluster_refusals(&self, keys: Vec<KeyHash>) -> BoxFuture<'_, ClusterRefusals>;
+    /// Looks a customer up in the history of every member.
+    fn cluster_history(&self, query: HistoryQuery) -> BoxFuture<'_, ClusterHistory>;
+
+    /// Has every member remove what has one of these attributes from its history. Returns the members that did not
+    /// respond, each with the reason.
+    fn erase_history(
+        &self,
+        values: Vec<(String, String)>,
+    ) -> BoxFuture<'_, BTreeMap<String, String>>;
+
+    /// Passes a poll of `tollgate usage` to a member. Returns its JSON, or why that is missing.
+    fn member_usage(&self, member: NodeId, poll: String) -> BoxFuture<'_, Result<String, String>>;
 
     /// Publishes an operator's change. `data` is called only if events are on.
     fn audit(&self, data: &dyn Fn() -> Value);
@@ -208,11 +221,11 @@ pub struct CounterQuery {
 /// A member, and its traffic or the reason why that is missing.
 pub type MemberTraffic = (NodeId, Result<TrafficSnapshot, String>);
 
-/// The recent refusals of some counters.
+/// What the members' histories have for a query.
 #[derive(Debug, Default)]
-pub struct ClusterRefusals {
-    /// One entry from each member that responded.
-    pub by_key: BTreeMap<KeyHash, Vec<KeyRefusals>>,
+pub struct ClusterHistory {
+    /// By member.
+    pub replies: BTreeMap<String, HistoryReply>,
     /// The other members, each with the reason.
     pub missing: BTreeMap<String, String>,
 }

@@ -21,8 +21,8 @@ use std::{
 };
 
 use tollgate_cluster::Zone;
-use tollgate_limit::NodeId;
-use tollgate_node::{Clients, InlineLimits, PeerTimeout, Seed, Timeouts};
+use tollgate_limit::{Nanos, NodeId};
+use tollgate_node::{Clients, History, InlineLimits, PeerTimeout, Seed, Timeouts};
 
 pub use self::front_ends::{
     Addresses, EnvoySettings, FrontEndOptions, GrpcSettings, GrpcTlsFiles, HttpSettings,
@@ -92,6 +92,8 @@ pub struct NodeSettings {
     pub quic: QuicSettings,
     /// How counters are saved, if they are.
     pub persistence: Option<PersistenceSettings>,
+    /// How long refusals and events stay in the history; zero if it is off.
+    pub history: Nanos,
     /// Where events go.
     #[cfg(feature = "http-client")]
     pub events: events::EventSettings,
@@ -279,6 +281,7 @@ impl NodeSettings {
             redis,
             envoy: raw.envoy.as_ref().map(|raw| front_ends::envoy(source, raw)),
             persistence,
+            history: history(source, raw)?,
             open_refunds: raw.open_refunds,
             quic,
             log: log_settings(source, raw, environment)?,
@@ -286,6 +289,11 @@ impl NodeSettings {
             collector: fields::collector(source, raw.traces.as_ref())?,
         })
     }
+}
+
+fn history(source: &Source, raw: &RawNode) -> Result<Nanos, ConfigError> {
+    let length = parsed(source, "history", raw.history.as_ref(), values::history)?;
+    Ok(length.unwrap_or(History::DEFAULT_RETENTION))
 }
 
 fn load_policies(

@@ -9,7 +9,7 @@ use std::{
 use thiserror::Error;
 use tollgate_api::duration;
 use tollgate_cluster::Zone;
-use tollgate_limit::NodeId;
+use tollgate_limit::{Nanos, NodeId};
 use tollgate_node::Seed;
 
 /// The QUIC port of a seed that names none.
@@ -92,6 +92,21 @@ pub fn dns_ttl(text: &str) -> Result<Duration, ValueError> {
         .ok_or_else(|| ValueError {
             wrong: format!("{text:?} is not a DNS cache time"),
             right: "expected a duration of at most \"4m\", such as \"30s\"",
+        })
+}
+
+/// Zero stands for `off`.
+pub(crate) fn history(text: &str) -> Result<Nanos, ValueError> {
+    const HOUR_MS: u64 = 3_600_000;
+    if text == "off" {
+        return Ok(Nanos::ZERO);
+    }
+    let length = duration::parse(text).ok();
+    length
+        .filter(|length| (HOUR_MS..=31 * 24 * HOUR_MS).contains(&length.ceil_millis()))
+        .ok_or_else(|| ValueError {
+            wrong: format!("{text:?} is not a length of the history"),
+            right: "expected a duration from \"1h\" to \"31d\", or \"off\"",
         })
 }
 

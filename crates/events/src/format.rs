@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use tollgate_config::EventType;
 use tollgate_limit::{Algorithm, Alignment, KeyHash, Limit};
+use tollgate_telemetry::Event;
 
 /// The `formatversion` of every event. Adding a type or a field does not change it.
 pub(crate) const VERSION: u64 = 1;
@@ -56,7 +57,7 @@ pub(crate) const fn type_name(kind: EventType) -> &'static str {
         EventType::Cutoff => "tollgate.cutoff",
         EventType::Ban => "tollgate.ban",
         EventType::Pause => "tollgate.pause",
-        EventType::Audit => "tollgate.audit",
+        EventType::Audit => Event::AUDIT,
         EventType::Usage => USAGE,
     }
 }

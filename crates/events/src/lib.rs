@@ -18,6 +18,8 @@
 mod batch;
 mod format;
 #[cfg(feature = "writer")]
+mod history_log;
+#[cfg(feature = "writer")]
 mod journal;
 mod members;
 mod meter;
@@ -53,6 +55,7 @@ use tollgate_limit::{
     Policies, Policy, Usage, UsageItem,
 };
 use tollgate_node::{Clock as _, CorrectionObserver, TokioClock};
+use tollgate_telemetry::{Event, History};
 
 pub use self::{
     batch::Process,
@@ -65,11 +68,11 @@ use self::{
     members::Members,
     meter::{Counts, Fill, Meter, Record},
     notices::{Notices, Queued},
-    recent::Recent,
     status::DropReason,
 };
 #[cfg(feature = "writer")]
 pub use self::{
+    history_log::HistoryLog,
     recorder::{Recorder, Step},
     writer::{OpenError, Sinks, Writer},
 };
@@ -87,7 +90,7 @@ const QUARTER_HOUR_MS: u64 = 900_000;
 #[derive(Debug)]
 pub struct Events {
     pub status: Status,
-    pub recent: Recent,
+    history: Arc<History>,
     process: Process,
     envelope: Envelope,
     audits: AtomicU64,
@@ -117,10 +120,15 @@ pub struct Events {
 }
 
 impl Events {
-    pub fn new(process: Process, clock: TokioClock, outboxes: Vec<Arc<Outbox>>) -> Self {
+    pub fn new(
+        process: Process,
+        clock: TokioClock,
+        outboxes: Vec<Arc<Outbox>>,
+        history: Arc<History>,
+    ) -> Self {
         Self {
             status: Status::new(clock.clone()),
-            recent: Recent::default(),
+            history,
             envelope: Envelope::new(&process.cluster, &process.node),
             interval_start: AtomicU64::new(process.started),
             process,
@@ -352,7 +360,12 @@ impl Events {
             }
         }
         self.status.created.fetch_add(1, Ordering::Relaxed);
-        self.recent.push(kind, line);
+        self.history.add_event(Event {
+            kind: format::type_name(kind).to_owned(),
+            unix_ms,
+            attributes: recent::attributes_of(data),
+            json: line,
+        });
         queued
     }
 

@@ -1,38 +1,36 @@
-//! A node's most recent events, and the list that results from those of all members.
+//! Merges the recent events in the histories of all members.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
-use parking_lot::Mutex;
+use serde::Deserialize;
 use serde_json::Value;
 use tollgate_api::{ClusterEvents, RecentEvent};
 use tollgate_config::EventType;
 use tollgate_limit::NodeId;
 use tollgate_node::InspectionError;
+use tollgate_telemetry::Event;
 
 use super::format::type_name;
 
-/// The bounds are for each type, so that a flood of thresholds does not displace the changes.
-const MAX_EVENTS: usize = 100;
-const MAX_BYTES: usize = 128 << 10;
-
-#[derive(Debug, Default)]
-pub struct Recent(Mutex<BTreeMap<EventType, VecDeque<String>>>);
-
-impl Recent {
-    pub(super) fn push(&self, kind: EventType, event: String) {
-        let mut lists = self.0.lock();
-        let list = lists.entry(kind).or_default();
-        list.push_back(event);
-        while list.len() > MAX_EVENTS || list.iter().map(String::len).sum::<usize>() > MAX_BYTES {
-            list.pop_front();
+/// The key that an event's `data` names, by which a customer's events are erased.
+pub(super) fn attributes_of(data: &str) -> Vec<(String, String)> {
+    #[derive(Default, Deserialize)]
+    struct Data {
+        #[serde(default)]
+        attributes: BTreeMap<String, String>,
+        target: Option<String>,
+    }
+    let Data { attributes, target } = serde_json::from_str(data).unwrap_or_default();
+    let mut pairs = Vec::from_iter(attributes);
+    // An operator's change has `name=value, ...`, and a value can contain the separator.
+    for part in target.iter().flat_map(|target| target.split(", ")) {
+        match (part.split_once('='), pairs.last_mut()) {
+            (Some((name, value)), _) => pairs.push((name.to_owned(), value.to_owned())),
+            (None, Some((_, value))) => value.extend([", ", part]),
+            (None, None) => {}
         }
     }
-
-    pub fn to_json(&self) -> String {
-        let lists = self.0.lock();
-        let events = Vec::from_iter(lists.values().flatten().map(String::as_str));
-        format!("[{}]", events.join(","))
-    }
+    pairs
 }
 
 /// Merges the members' lists. With `policies`, it keeps only the events that name one of them.
@@ -74,7 +72,7 @@ pub fn merge(
     ClusterEvents { events, missing }
 }
 
-/// Sorts by time, and keeps the first event of each id and the last [`MAX_EVENTS`] of each type.
+/// Sorts by time, and keeps the first event of each id and the last of each type.
 fn keep_newest(events: &mut Vec<RecentEvent>) {
     events.sort_by(|one, other| one.time.cmp(&other.time));
     let (mut ids, mut counts) = (BTreeSet::new(), BTreeMap::new());
@@ -83,7 +81,7 @@ fn keep_newest(events: &mut Vec<RecentEvent>) {
     events.retain(|it| {
         let count = counts.entry(it.kind.clone()).or_insert(0);
         *count += 1;
-        *count <= MAX_EVENTS
+        *count <= Event::max_count(&it.kind)
     });
     events.reverse();
 }

@@ -64,6 +64,10 @@ impl RotatingFile {
         tollgate_config::check_writable_file(path)
     }
 
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// The size of all files.
     pub(super) fn bytes(&self) -> u64 {
         self.active_bytes + self.rotated.values().sum::<u64>()

@@ -4,18 +4,27 @@ mod completeness;
 #[cfg(feature = "writer")]
 pub mod directory;
 mod ledger;
+pub mod poll;
 mod replays;
+#[cfg(feature = "writer")]
+pub mod reporter;
+mod totals;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     io::{self, Write},
 };
 
 use jiff::Timestamp;
+use litemap::LiteMap;
 use serde::{Deserialize, Serialize};
 use tollgate_logs::format::{grouped, printable};
 
-pub use self::ledger::{Ledger, Period, Query, ReadError};
+pub use self::{
+    completeness::NumberRun,
+    ledger::{Ledger, Period, Query, ReadError},
+    totals::Totals,
+};
 
 /// A longer key does not widen the other rows of the table.
 const MAX_WIDTH: usize = 60;
@@ -51,31 +60,32 @@ struct Row<'a> {
     sum: Sum,
 }
 
-#[derive(Debug, Default, PartialEq, Eq, Hash, Serialize)]
+#[derive(Debug, Default, PartialEq, Eq, Hash, Deserialize, Serialize)]
 struct Key {
     /// `None` if the files have only corrections of this key.
     policy: Option<String>,
     limit: String,
-    attributes: BTreeMap<String, String>,
+    attributes: LiteMap<String, String>,
 }
 
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Default, Deserialize, Serialize)]
 struct Sum {
     units: i128,
     refused: i128,
     /// Includes the uncounted units, as `tiers` does.
     total_units: i128,
-    tiers: BTreeMap<String, i128>,
-    #[serde(skip)]
-    checks_without_units: u128,
+    tiers: LiteMap<String, i128>,
+    /// A report's rows lack this and the next field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    checks_without_units: Option<u64>,
     /// The time and the node of the last negative record.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     last_refund: Option<(i64, String)>,
 }
 
-/// Unix milliseconds, read from RFC 3339.
-#[derive(Clone, Copy, Debug, Deserialize)]
-#[serde(try_from = "String")]
+/// Unix milliseconds, written as RFC 3339.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+#[serde(try_from = "String", into = "String")]
 struct Time(i64);
 
 impl Report<'_> {
@@ -253,11 +263,24 @@ impl Sum {
         self.units += other.units;
         self.refused += other.refused;
         self.total_units += other.total_units;
-        self.checks_without_units += other.checks_without_units;
+        self.add_checks_without_units(other.checks_without_units.unwrap_or(0));
         self.last_refund = self.last_refund.take().max(other.last_refund.clone());
         for (tier, units) in &other.tiers {
             *self.tiers.entry(tier.clone()).or_default() += units;
         }
+    }
+
+    fn add_checks_without_units(&mut self, checks: u64) {
+        if checks > 0 {
+            let known = self.checks_without_units.get_or_insert(0);
+            *known = known.saturating_add(checks);
+        }
+    }
+}
+
+impl From<Time> for String {
+    fn from(Time(unix_ms): Time) -> Self {
+        show_time(unix_ms)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The threads that move events out of memory: one for the recorder, one for each destination, and one that posts the
+//! The threads that move events out of memory: one for the recorder and the history, one for each destination, and one that posts the
 //! spool. Any of them may block without holding up the other destination.
 
 use std::{
@@ -20,6 +20,7 @@ use tollgate_node::EssentialTasks;
 
 use crate::{
     Events, USAGE_FOLDER,
+    history_log::HistoryLog,
     outbox::{Destination, Outbox, WriteError},
     recorder::{Recorder, Step},
     rotating_file::RotatingFile,
@@ -68,7 +69,12 @@ pub enum OpenError {
 }
 
 impl Writer {
-    pub fn start(events: Arc<Events>, sinks: Sinks, tasks: &EssentialTasks) -> io::Result<Self> {
+    pub fn start(
+        events: Arc<Events>,
+        sinks: Sinks,
+        mut history: Option<HistoryLog>,
+        tasks: &EssentialTasks,
+    ) -> io::Result<Self> {
         let recorder = Recorder::open(
             Arc::clone(&events),
             &sinks.data_dir,
@@ -87,6 +93,14 @@ impl Writer {
                 let pause = Duration::from_millis(recorder.pause_ms(events.unix_ms()));
                 step = runtime.block_on(next_step(&events, pause, &mut requested));
                 recorder.step(events.unix_ms(), step);
+                let saved = match history.take_if(|_| step == Step::Stop) {
+                    Some(last) => Some(last.close(events.unix_ms())),
+                    None => history.as_mut().map(|log| log.save(events.unix_ms())),
+                };
+                let error = saved.and_then(Result::err);
+                events
+                    .status
+                    .record_attempt("save the history in data_dir", error);
             }
             drain(&events, recorder, threads);
             let _unawaited = signal_stopped.send(());
@@ -178,6 +192,17 @@ impl Sinks {
             Webhook::client(webhook).map_err(OpenError::Client)?;
         }
         Ok(())
+    }
+
+    /// Where the usage goes.
+    #[cfg(feature = "usage")]
+    pub fn usage_source(&self) -> crate::usage::reporter::Source {
+        let file = self.file.as_ref().and_then(|(_, sink)| match sink {
+            FileSink::Stdout => None,
+            FileSink::Disk { file, .. } => Some(file.path().to_owned()),
+        });
+        let data_dir = self.data_dir.clone();
+        crate::usage::reporter::Source { data_dir, file }
     }
 
     pub fn outboxes(&self) -> Vec<Arc<Outbox>> {

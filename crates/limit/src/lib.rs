@@ -74,8 +74,9 @@ pub use self::{
     key::{LimitId, LimitWorth},
     lease::{DEFAULT_PERMIT_TTL, LEASE, Lease, RENEWAL_INTERVAL},
     policy::{
-        AlgorithmFields, Decider, FairShare, HASHED_SETTING, LimitCheck, LimitRole, MeteredCheck,
-        NetworkList, Overridden, PRIVATE_NETWORKS, RefusalCause, SHORT_WAIT, Usage,
+        AlgorithmFields, Decider, FairShare, HASHED_SETTING, KeyAttributes, KeyValue, LimitCheck,
+        LimitRole, MeteredCheck, NetworkList, Overridden, PRIVATE_NETWORKS, RefusalCause,
+        SHORT_WAIT, Usage,
         duties::{Duty, DutyRecord},
         is_private, overlap,
         share::Share,
@@ -104,8 +105,9 @@ pub use self::{
     receipt::{MAX_RECEIPT_TTL, ReceiptTerms, UsageItem},
     request::{
         AMBIGUOUS_PATH, AttributeError, AttributeRules, Attributes, DEFAULT_IPV6_PREFIX,
-        MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH, Reading, Repeated, RequestSource,
-        client_address, header_text, is_credential, is_mask, is_masked_query, parse_address,
+        MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH, PackedAttributes, Reading, Repeated,
+        RequestSource, client_address, header_text, is_credential, is_mask, is_masked_query,
+        parse_address,
     },
     rule::{
         Algorithm, AlgorithmKind, Alignment, Ban, Concurrency, Enforcement, FixedWindow,

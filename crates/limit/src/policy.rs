@@ -9,6 +9,7 @@ mod attribute_reader;
 mod condition;
 pub(crate) mod cost_terms;
 pub(crate) mod duties;
+mod key_attributes;
 mod limit;
 mod limit_check;
 mod match_recorder;
@@ -36,6 +37,7 @@ pub(crate) use self::limit::period_at;
 pub use self::{
     address_sample::RecentAddresses,
     algorithm_fields::AlgorithmFields,
+    key_attributes::{KeyAttributes, KeyValue},
     limit::{FairShare, HASHED_SETTING, Limit, LimitDescription, MeteredCheck, SHORT_WAIT, Usage},
     limit_check::{ChargedAt, Decider, LimitCheck, LimitRole, Overridden, RefusalCause},
     match_recorder::{MatchSnapshot, MiscasedTier},
@@ -64,6 +66,8 @@ pub struct Policy {
     limits: Vec<Arc<Limit>>,
     attributes: Vec<String>,
     attribute_rules: Arc<AttributeRules>,
+    /// Built at its first use, because it shares the limits, which [`Policies::inherit`] must own.
+    key_attributes: OnceLock<KeyAttributes>,
     /// `None` unless a limit uses `ip`.
     addresses: Option<Arc<AddressSampler>>,
     takes_reports: bool,
@@ -89,6 +93,14 @@ impl Policy {
     #[must_use]
     pub fn attributes(&self) -> &[String] {
         &self.attributes
+    }
+
+    /// The attributes that its limits count or share by.
+    #[inline]
+    #[must_use]
+    pub fn key_attributes(&self) -> &KeyAttributes {
+        self.key_attributes
+            .get_or_init(|| KeyAttributes::new(&self.limits))
     }
 
     /// The settings by which the policy derives, compares and displays attributes.
@@ -181,6 +193,7 @@ impl Policies {
             limit.counts_responses() || limit.counted() == spec::Counted::Failures;
         // All limits of a policy have the same attribute rules.
         policy.attribute_rules = Arc::clone(limit.attribute_rules());
+        policy.key_attributes.take();
         policy.limits.push(Arc::new(limit));
         Ok(())
     }

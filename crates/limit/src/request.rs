@@ -22,7 +22,10 @@ use std::borrow::Cow;
 pub(crate) use self::attributes::{HEADER, same_name};
 pub use self::{
     address::{DEFAULT_IPV6_PREFIX, client_address, parse_address},
-    attributes::{AttributeError, Attributes, MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH},
+    attributes::{
+        AttributeError, Attributes, MAX_ATTRIBUTES, MAX_NAME_LENGTH, MAX_VALUE_LENGTH,
+        PackedAttributes,
+    },
     credential_masks::{is_credential, is_mask, is_masked_query},
     headers::header_text,
     reading::{Reading, RequestSource},

@@ -20,6 +20,7 @@ mod longest_wait;
 mod own_counters;
 mod owner_readings;
 mod pipeline;
+mod refusals;
 mod responses;
 mod retry_loop;
 mod running_check;
@@ -221,7 +222,7 @@ impl EntryNode {
             check.rule.ban.is_some() && check.limit.counted() == Counted::Failures
         };
         let for_bans = (draw.is_none() && selected.iter().any(bans_for_failures))
-            .then(|| Sample::only_for_bans(request, &selected));
+            .then(|| Sample::only_for_bans(attributes, &selected));
         let mut charges_zero = false;
         if params.mode == Mode::Consume {
             for check in &mut selected {
@@ -247,6 +248,7 @@ impl EntryNode {
             None => for_bans,
         };
         let checked = self.observe(checked, Observers { sample, span });
+        let checked = self.record_refusals(now, request, checked);
         let Some(delay_cap) = delay_cap else {
             return checked;
         };
@@ -380,12 +382,12 @@ impl EntryNode {
 
     fn notify(&self, observers: Observers, decision: &Decision) {
         if let Some(sample) = observers.sample.filter(|_| !decision.will_be_retried()) {
-            self.traffic.hot.record(
-                self.context.local.clock.now(),
-                *sample,
-                decision,
-                &self.traffic.closed_keys,
-            );
+            let (clock, traffic) = (&self.context.local.clock, &self.traffic);
+            let now = clock.now();
+            sample.list_bans(clock.unix_millis(now), decision, &traffic.history);
+            traffic
+                .hot
+                .record(now, *sample, decision, &traffic.closed_keys);
         }
         if let Some(span) = observers.span {
             self.spans.answered(span, decision);

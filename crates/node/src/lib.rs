@@ -60,7 +60,7 @@ pub mod transport;
 mod view;
 pub mod watch;
 
-pub use tollgate_telemetry::LimitActivity;
+pub use tollgate_telemetry::{History, LimitActivity};
 
 pub use self::{
     adjustments::{Actions, CorrectionObserver, CounterReading, CounterUnreachable},

@@ -34,7 +34,7 @@ use tollgate_config::{
 };
 use tollgate_limit::NodeId;
 use tollgate_node::{
-    Node, NodeConfig, NodeSetup, Persistence, Surroundings, TokioClock,
+    History, Node, NodeConfig, NodeSetup, Persistence, Surroundings, TokioClock,
     credentials::{Credentials, Holder},
 };
 use tracing::{info, warn};
@@ -72,6 +72,7 @@ pub struct Startup {
     tls: TlsListeners,
     persistence: Option<Persistence>,
     has_saved_counters: bool,
+    history: Arc<History>,
     sinks: Option<Sinks>,
     seed: u64,
 }
@@ -121,8 +122,11 @@ impl Startup {
             clients: file.quic.clients,
             timeouts: file.timeouts,
         };
+        let unix_ms = TokioClock::system_unix_seconds() * 1000;
+        let history = Arc::new(History::new(file.history, unix_ms));
         Ok(Self {
-            sinks: events::open(&file)?,
+            sinks: events::open(&file, &history)?,
+            history,
             data: data.map(Arc::new),
             credentials,
             protocols: Protocols::load(&file)?,
@@ -169,6 +173,7 @@ impl Startup {
             is_deadline_explicit: file.is_deadline_explicit,
             credentials: self.credentials.clone(),
             persistence: self.persistence,
+            history: self.history,
             workers: workers.clone(),
             surroundings,
         };
@@ -185,10 +190,8 @@ impl Startup {
         let mut watches = self
             .protocols
             .attach(file, &node, &service, &self.credentials)?;
-        let events = self
-            .sinks
-            .map(|sinks| events::start(sinks, &node, &service))
-            .transpose()?;
+        let start_events = |sinks| events::start(sinks, &node, &service);
+        let events = self.sinks.map(start_events).transpose()?;
         // The tokens come first, so that no slow source precedes them in a round of polls.
         watches.splice(..0, watch_files(file, &self.tls, &service, data.as_ref()));
         let watcher = Arc::new(Watcher::start(watches)?);

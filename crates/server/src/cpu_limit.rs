@@ -67,6 +67,14 @@ impl CgroupCpu {
         }))
     }
 
+    /// The lowest limit that was read last.
+    #[cfg(feature = "events")]
+    pub(crate) fn millicores(&self) -> Option<u64> {
+        let state = self.0.lock();
+        let quotas = state.groups.iter().filter_map(|group| group.quota);
+        quotas.map(|quota| quota.millicores).min()
+    }
+
     pub(crate) fn warning(&self, now: Nanos) -> Option<Finding> {
         let samples @ [.., oldest] = self.0.lock().throttled;
         oldest.filter(|(at, _)| now.saturating_sub(*at) < WARNING_WINDOW)?;

@@ -93,8 +93,6 @@ pub struct Service {
     size_warning: Mutex<Option<String>>,
     saturation: Mutex<Option<Finding>>,
     pub(crate) cpu_limit: Arc<CgroupCpu>,
-    /// When a member last left or restarted, and took its record of refusals with it.
-    last_departure: Mutex<Option<Nanos>>,
     warning_counts: Arc<WarningCounts>,
     unchecked: Mutex<UncheckedRequests>,
     rejected_commands: Mutex<RejectedCommands>,
@@ -133,7 +131,6 @@ impl Service {
             size_warning: Mutex::default(),
             saturation: Mutex::default(),
             cpu_limit: Arc::new(CgroupCpu::new(cgroup::own_directories("cpu"))),
-            last_departure: Mutex::default(),
             warning_counts: Arc::default(),
             unchecked: Mutex::default(),
             rejected_commands: Mutex::default(),

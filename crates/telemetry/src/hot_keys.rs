@@ -31,8 +31,8 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tollgate_cluster::snapshot::{HotKey, HotSnapshot};
 use tollgate_limit::{
-    CheckRequest, Decision, DirectCounter, KeyHash, Limit, LimitCheck, Nanos, NowOrLater,
-    SpaceSaving, Tracked,
+    Attributes, CheckRequest, Decision, DirectCounter, Enforcement, KeyHash, Limit, LimitCheck,
+    Nanos, NowOrLater, SpaceSaving, Tracked,
 };
 use tollgate_wire::peer::{KeyCounts, PeriodSnapshot, RefusedKey, TrafficSnapshot};
 
@@ -41,7 +41,7 @@ use self::{
     key_name::{AliasedKey, Aliases, KeyName},
     refusals::{Description, LAST_DAY, LAST_HOUR, Refusals},
 };
-use crate::{banned_keys::BannedKeys, closed_keys::ClosedKeys};
+use crate::{closed_keys::ClosedKeys, history::History};
 
 const PERIOD: Nanos = Nanos::from_millis(10_000);
 /// The most keys that a period tracks.
@@ -52,9 +52,6 @@ const FIBONACCI_HASH_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[derive(Debug)]
 pub struct HotKeys {
-    pub bans: BannedKeys,
-    /// A separate list, so that a trial cannot crowd out the real bans.
-    pub shadow_bans: BannedKeys,
     /// One check in this many is sampled. A power of two.
     stride: AtomicU64,
     periods: Mutex<Periods>,
@@ -118,8 +115,6 @@ pub struct Sample {
 impl Default for HotKeys {
     fn default() -> Self {
         Self {
-            bans: BannedKeys::default(),
-            shadow_bans: BannedKeys::default(),
             stride: AtomicU64::new(1),
             periods: Mutex::new(Periods {
                 current: Period::default(),
@@ -138,13 +133,12 @@ impl Default for HotKeys {
 impl Sample {
     /// Names the keys of `named`, which are among `applied`. Builds a name only if `known_name` has none that still fits.
     fn new(
-        request: &CheckRequest<'_>,
+        attributes: &Attributes<'_>,
         selected: &[LimitCheck],
         named: &[&LimitCheck],
         weight: u64,
         known_name: impl Fn(&LimitCheck) -> Option<Arc<KeyName>>,
     ) -> Box<Self> {
-        let attributes = request.subject.attributes();
         let aliased_key = |check: &LimitCheck| {
             let alias = check.limit.alias_of(attributes)?;
             Some(AliasedKey {
@@ -163,9 +157,35 @@ impl Sample {
     }
 
     /// Names the keys of a check that represents no traffic, in case one is banned.
-    pub fn only_for_bans(request: &CheckRequest<'_>, selected: &[LimitCheck]) -> Box<Self> {
+    pub fn only_for_bans(attributes: &Attributes<'_>, selected: &[LimitCheck]) -> Box<Self> {
         let named: SmallVec<_, 2> = selected.iter().collect();
-        Self::new(request, selected, &named, 0, |_| None)
+        Self::new(attributes, selected, &named, 0, |_| None)
+    }
+
+    /// Lists the bans that the decision shows.
+    pub fn list_bans(&self, unix_ms: u64, decision: &Decision, history: &History) {
+        // If a report exhausts a limit while its owner stalls, the ban starts later. A report has no weight.
+        let is_ban_pending = |limit: &LimitCheck| {
+            self.weight == 0
+                && limit.limit.counts_responses()
+                && limit.request().ban_after_report(&limit.verdict).is_some()
+        };
+        for limit in decision
+            .limits
+            .iter()
+            .filter(|it| it.is_banned() || is_ban_pending(it))
+        {
+            if let Some((_, name)) = self.names.iter().find(|(key, _)| *key == limit.key) {
+                let alias = name.aliases.iter().find(|it| it.key == limit.key);
+                history.bans(limit.rule.enforcement).record(
+                    unix_ms,
+                    limit,
+                    &name.text,
+                    &name.attributes,
+                    alias.map(|it| it.alias),
+                );
+            }
+        }
     }
 }
 
@@ -210,7 +230,7 @@ impl HotKeys {
         }
         let known_name = |check: &LimitCheck| self.known_name(check);
         Some(Sample::new(
-            request,
+            request.subject.attributes(),
             &draw.selected,
             &named,
             weight,
@@ -259,7 +279,6 @@ impl HotKeys {
         decision: &Decision,
         closed_keys: &ClosedKeys,
     ) {
-        self.list_bans(now, &sample, decision);
         let Sample { names, weight } = sample;
         if weight == 0 {
             return;
@@ -315,35 +334,6 @@ impl HotKeys {
             );
         }
         periods.count_sample(weight, &self.stride);
-    }
-
-    fn list_bans(&self, now: Nanos, sample: &Sample, decision: &Decision) {
-        // If a report exhausts a limit while its owner stalls, the ban starts later. A report has no weight.
-        let is_ban_pending = |limit: &LimitCheck| {
-            sample.weight == 0
-                && limit.limit.counts_responses()
-                && limit.request().ban_after_report(&limit.verdict).is_some()
-        };
-        for limit in decision
-            .limits
-            .iter()
-            .filter(|it| it.is_banned() || is_ban_pending(it))
-        {
-            if let Some((_, name)) = sample.names.iter().find(|(key, _)| *key == limit.key) {
-                let bans = match limit.rule.is_enforced() {
-                    true => &self.bans,
-                    false => &self.shadow_bans,
-                };
-                let alias = name.aliases.iter().find(|it| it.key == limit.key);
-                bans.record(
-                    now,
-                    limit,
-                    &name.text,
-                    &name.attributes,
-                    alias.map(|it| it.alias),
-                );
-            }
-        }
     }
 
     /// The most frequent keys of the current and the previous period.
@@ -429,7 +419,7 @@ impl HotKeys {
     }
 
     /// Those of the aliases that this node has reported, banned or recently named, each with its counter's key.
-    pub fn resolve(&self, aliases: &[KeyHash]) -> Vec<(KeyHash, KeyHash)> {
+    pub fn resolve(&self, aliases: &[KeyHash], history: &History) -> Vec<(KeyHash, KeyHash)> {
         let sampled = self.periods.lock().aliases();
         let reported = self.reported_aliases.lock();
         let mut resolved = Vec::new();
@@ -437,9 +427,8 @@ impl HotKeys {
             let mut sampled_keys = sampled.iter().flat_map(|it| it.iter());
             let find_sampled = || sampled_keys.find(|it| it.alias == alias).map(|it| it.key);
             let find_banned = || {
-                self.bans
-                    .resolve(alias)
-                    .or_else(|| self.shadow_bans.resolve(alias))
+                let mut modes = [Enforcement::Enforced, Enforcement::Shadow].into_iter();
+                modes.find_map(|mode| history.bans(mode).resolve(alias))
             };
             if let Some(key) = reported
                 .key(alias)

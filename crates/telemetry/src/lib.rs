@@ -1,28 +1,27 @@
-//! What a Tollgate node records for its operators: traffic, latencies, hot, banned and closed keys, and warnings.
+//! What a Tollgate node records for its operators: traffic, latencies, hot and closed keys, warnings and its history.
 //!
 //! Nothing here affects a decision, apart from the [worth](limit_worths) that eviction gives each limit. The caller passes
 //! `now`. The crate has no sockets, tasks, timers or clocks, and its only output besides return values is log lines.
 //!
 //! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
 
-mod banned_keys;
 mod caller_problems;
 mod closed_keys;
+mod history;
 mod hot_keys;
 mod key_text;
 mod latencies;
 mod limit_memory;
 mod log_throttle;
 mod memory_warnings;
-mod refusal_history;
 mod retention;
 mod tenant_names;
 mod traffic;
 
 pub use self::{
-    banned_keys::BannedKeys,
     caller_problems::CallerProblems,
     closed_keys::ClosedKeys,
+    history::{BannedKeys, Event, History, Record, Save},
     hot_keys::{Draw, HotKeys, Sample},
     key_text::key_label,
     latencies::Latencies,

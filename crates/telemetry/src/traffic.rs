@@ -26,8 +26,8 @@ use tollgate_wire::peer::{
 use self::shadow::{RefusalsByMode, ShadowHistory};
 use crate::{
     closed_keys::ClosedKeys,
+    history,
     hot_keys::{HotKeys, RefusalKind},
-    refusal_history::RefusalHistory,
     retention::RETENTION,
     tenant_names::TenantNames,
 };
@@ -41,15 +41,16 @@ const HOUR: Nanos = Nanos::from_millis(3_600_000);
 #[derive(Debug)]
 pub struct Traffic {
     pub health: OnceLock<JsonSource>,
-    pub events: OnceLock<JsonSource>,
+    /// Set if the node has events.
+    pub usage: OnceLock<JsonSource>,
     pub tap: OnceLock<JsonSource>,
+    pub history: Arc<history::History>,
     pub hot: HotKeys,
     pub tenant_names: TenantNames,
     pub closed_keys: ClosedKeys,
     /// One tally for all *inline* limits, which come with a request instead of from a policy and so are unbounded in
     /// number.
     pub inline_tally: Tally,
-    refusals: RefusalHistory,
     admitted: Counter,
     refused: Counter,
     by_fallback: Counter,
@@ -59,7 +60,7 @@ pub struct Traffic {
     histories: Mutex<Histories>,
 }
 
-/// Writes a response whose content only the program knows. Only a tap's poll has a query; the others pass an empty one.
+/// Writes a response whose content only the program knows. It gets the query's JSON, which may be empty.
 pub struct JsonSource(pub Box<dyn Fn(&str) -> String + Send + Sync>);
 
 impl fmt::Debug for JsonSource {
@@ -117,7 +118,7 @@ impl Steps {
 }
 
 impl Traffic {
-    pub fn new(now: Nanos) -> Self {
+    pub fn new(now: Nanos, history: Arc<history::History>) -> Self {
         let zero = Sample {
             at: now,
             totals: CheckCounts::default(),
@@ -126,10 +127,10 @@ impl Traffic {
         let inline_refusals = RefusalsByMode::new(now, &inline_tally);
         Self {
             health: OnceLock::new(),
-            events: OnceLock::new(),
+            usage: OnceLock::new(),
             tap: OnceLock::new(),
             hot: HotKeys::default(),
-            refusals: RefusalHistory::new(now),
+            history,
             tenant_names: TenantNames::default(),
             closed_keys: ClosedKeys::default(),
             inline_tally,
@@ -151,20 +152,13 @@ impl Traffic {
 
     /// Counts one check, given the decisions of all its limits.
     #[inline]
-    pub fn count(&self, now: Nanos, limits: &[LimitCheck]) {
+    pub fn count(&self, limits: &[LimitCheck]) {
         let mut is_refused = false;
         let mut would_refuse = false;
         for refusal in limits.iter().filter(|limit| !limit.verdict.is_allowed()) {
-            if !refusal.rule.is_enforced() {
-                would_refuse = true;
-                continue;
-            }
-            is_refused = true;
-            if !refusal.limit.is_inline() {
-                self.refusals.record(now, refusal.key);
-            }
-            if let Some(tenant) = refusal.tenant {
-                self.refusals.record(now, tenant.part_of(refusal.key));
+            match refusal.rule.is_enforced() {
+                true => is_refused = true,
+                false => would_refuse = true,
             }
         }
         match is_refused {
@@ -280,31 +274,42 @@ impl Traffic {
     }
 
     /// This node's reply to an operator's query.
-    pub fn respond(&self, now: Nanos, store: &Store, query: &Query) -> QueryReply {
+    pub fn respond(&self, now: Nanos, unix_ms: u64, store: &Store, query: &Query) -> QueryReply {
         let json =
             |source: &OnceLock<JsonSource>, filter| source.get().map(|source| source.0(filter));
         match query {
             Query::Health => QueryReply::Health(json(&self.health, "").unwrap_or_default()),
-            Query::Events => {
-                QueryReply::Events(json(&self.events, "").unwrap_or_else(|| "null".to_owned()))
-            }
+            Query::Events => QueryReply::Events(match self.usage.get() {
+                Some(_) => self.history.events(),
+                None => "null".to_owned(),
+            }),
             Query::Tap(filter) => QueryReply::Tap(json(&self.tap, filter).unwrap_or_default()),
             Query::Traffic { step_ms, lag_ms } => {
                 QueryReply::Traffic(Box::new(self.full_snapshot(now, *step_ms, *lag_ms)))
             }
-            Query::Tenants => QueryReply::Tenants(self.tenant_snapshot(now, store)),
-            Query::Refusals(keys) => QueryReply::Refusals(
-                keys.iter()
-                    .map(|key| self.refusals.read(now, *key))
-                    .collect(),
-            ),
-            Query::Aliases(aliases) => QueryReply::Aliases(self.hot.resolve(aliases)),
+            Query::Tenants => QueryReply::Tenants(self.tenant_snapshot(now, unix_ms, store)),
+            Query::History(query) => {
+                QueryReply::History(self.history.look_up(unix_ms, query).map(Box::new))
+            }
+            Query::Aliases(aliases) => {
+                QueryReply::Aliases(self.hot.resolve(aliases, &self.history))
+            }
+            Query::Erase(values) => {
+                self.history.erase(values);
+                QueryReply::Erase(())
+            }
+            Query::Usage(poll) => {
+                QueryReply::Usage(json(&self.usage, poll).unwrap_or_else(|| "null".to_owned()))
+            }
         }
     }
 
-    fn tenant_snapshot(&self, now: Nanos, store: &Store) -> TenantSnapshot {
-        let parts = self.tenant_names.parts().into_iter();
-        let refusals = parts.map(|part| (part, self.refusals.read(now, part).count));
+    fn tenant_snapshot(&self, now: Nanos, unix_ms: u64, store: &Store) -> TenantSnapshot {
+        let parts = self.tenant_names.parts();
+        let wanted = parts.iter().map(|part| part.low()).collect();
+        let sums = self.history.counters(unix_ms, &wanted);
+        let parts = parts.into_iter();
+        let refusals = parts.filter_map(|part| Some((part, sums.get(&part.low())?.count)));
         TenantSnapshot {
             shares: store.tenant_shares(
                 now,
@@ -313,7 +318,7 @@ impl Traffic {
             ),
             names: self.tenant_names.all(),
             buckets: store.shared_buckets(now, TenantSnapshot::MAX_BUCKETS),
-            refusals: refusals.filter(|(_, count)| *count > 0).collect(),
+            refusals: refusals.collect(),
         }
     }
 

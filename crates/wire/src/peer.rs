@@ -11,6 +11,7 @@
 mod as_tuple;
 mod check;
 pub mod health;
+pub mod history;
 mod operator_state;
 mod query;
 mod reply;
@@ -24,7 +25,7 @@ mod traffic;
 pub use self::{
     check::{CheckHead, MAX_PEER_REQUESTS, PeerRequest, Route},
     operator_state::{StateEntry, StateMessage, StateValue, StateVersion},
-    query::{KeyRefusals, Query, QueryReply},
+    query::{Query, QueryReply},
     reply::{
         Attribution, PENDING_VERSION, Reply, Verdicts, is_pending, put_pending, put_reply,
         put_verdicts, read_reply, read_verdict,

@@ -1,5 +1,6 @@
 //! Events of real nodes: their settings, the list of recent events, and helpers for the other subjects.
 
+mod cluster_usage;
 mod completeness;
 mod delivery;
 mod invoices;

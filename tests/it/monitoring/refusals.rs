@@ -81,22 +81,20 @@ fn assert_found_among_noisier_keys(hundreds: usize) {
     refuse(&cluster, 2, "bank", false);
     let after = now_ms();
     refuse_others_three_times(&cluster, hundreds);
-    let (usage, took) = until(
+    let usage = until(
         "the window has passed, and all members report",
         Duration::from_secs(60),
         || {
             let asked = now_ms();
             let usage = call(&cluster, "shop", "GET /v1/usage?value=ada", 200);
-            let took = now_ms() - asked;
             (asked > after + 1_000 && usage.body["refusal_history"]["missing"] == json!({}))
-                .then_some((usage, took))
+                .then_some(usage)
         },
     );
     assert_eq!(usage.limit()["refusals"]["count"], 2, "{}", usage.text);
     let last = usage.limit()["refusals"]["last_at_ms"].as_u64().unwrap();
-    // Members report an age, in whole milliseconds.
     assert!(
-        (before - took - 5..after + 5).contains(&last),
+        (before - 5..after + 5).contains(&last),
         "{last}: {before} to {after}"
     );
     assert!(usage.body["limits"][1]["refusals"].is_null());
@@ -111,9 +109,12 @@ fn assert_found_among_noisier_keys(hundreds: usize) {
         )
     };
     for key in ["ada", "user=ada", "--limit shop/burst user=ada"] {
-        let printed = run(&format!("keys show {key}"), "refused 2 checks, last at 20");
+        let printed = run(
+            &format!("keys show {key}"),
+            "refused 2 checks in the last hour, last at 20",
+        );
         assert!(
-            printed.contains("known for the last") && !printed.contains("spelling"),
+            printed.contains("refusals since 20") && !printed.contains("spelling"),
             "{printed}"
         );
     }

@@ -88,7 +88,16 @@ const EDGES: [(&str, &[&str]); 19] = [
     ),
     (
         "crates/events",
-        &["limit", "disk", "tls", "node", "logs", "api", "config"],
+        &[
+            "limit",
+            "disk",
+            "telemetry",
+            "tls",
+            "node",
+            "logs",
+            "api",
+            "config",
+        ],
     ),
     (
         "crates/server",

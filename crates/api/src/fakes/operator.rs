@@ -24,6 +24,7 @@ use tollgate_limit::{
     Attributes, HashKey, KeyHash, Limit, Nanos, NodeId, Outcome, Override, OverrideChange,
     OverrideError, OverrideId, OverrideSpec, Reason, SpecError, Tally, TierNumber,
 };
+use tollgate_wire::peer::history::HistoryQuery;
 
 use super::{
     REFUSED, node,
@@ -32,7 +33,7 @@ use super::{
     traffic::{snapshot, snapshot_with_period},
 };
 use crate::operator::{
-    ClusterEvents, ClusterRefusals, ClusterView, ClusterWarnings, CounterError, CounterQuery,
+    ClusterEvents, ClusterHistory, ClusterView, ClusterWarnings, CounterError, CounterQuery,
     CounterView, IdentifiedCounter, MemberTraffic, Metrics, Operator, Readiness, ReloadMetrics,
     Switches, TenantSnapshots, TrafficView,
 };
@@ -236,8 +237,23 @@ impl Operator for FakeOperator {
 
     fn tap_rejection(&self, _protocol: &'static str, _message: &str) {}
 
-    fn cluster_refusals(&self, _keys: Vec<KeyHash>) -> BoxFuture<'_, ClusterRefusals> {
-        Box::pin(async { ClusterRefusals::default() })
+    fn cluster_history(&self, _query: HistoryQuery) -> BoxFuture<'_, ClusterHistory> {
+        Box::pin(async { ClusterHistory::default() })
+    }
+
+    fn erase_history(
+        &self,
+        _values: Vec<(String, String)>,
+    ) -> BoxFuture<'_, BTreeMap<String, String>> {
+        Box::pin(async { BTreeMap::new() })
+    }
+
+    fn member_usage(
+        &self,
+        _member: NodeId,
+        _poll: String,
+    ) -> BoxFuture<'_, Result<String, String>> {
+        Box::pin(async { Ok("null".to_owned()) })
     }
 
     fn audit(&self, _data: &dyn Fn() -> Value) {}

@@ -17,7 +17,7 @@ pub(super) const UNKNOWN: &str = "unknown";
 #[derive(Debug)]
 pub(super) struct Change {
     pub(super) action: Action,
-    /// The override's id, the switch's name or the member's id.
+    /// The override's id, the switch's name, the member's id or the erased attribute's name.
     pub(super) id: Option<String>,
     pub(super) policy: Option<String>,
     /// Whether `policy` is an Envoy domain.
@@ -36,6 +36,7 @@ pub(super) enum Action {
     ResetCounter,
     SetSwitch,
     ForgetMember,
+    EraseHistory,
 }
 
 /// Records a change that `caller` has made, in the log and as an event.
@@ -116,6 +117,7 @@ impl Action {
             Self::ResetCounter => "reset_counter",
             Self::SetSwitch => "set_switch",
             Self::ForgetMember => "forget_member",
+            Self::EraseHistory => "erase_history",
         }
     }
 }

@@ -23,6 +23,8 @@ mod monitoring;
 #[cfg(feature = "http")]
 mod overrides;
 #[cfg(feature = "http")]
+mod records;
+#[cfg(feature = "http")]
 pub(super) mod router;
 #[cfg(feature = "http")]
 mod switches;

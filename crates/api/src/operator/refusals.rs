@@ -1,12 +1,21 @@
-//! Sums the members' recent refusals for the body of `GET /v1/usage`.
+//! Joins the members' histories of refusals for the body of `GET /v1/usage`, and says where they are incomplete.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use tollgate_limit::KeyHash;
+use tollgate_limit::{KeyHash, Policies};
+use tollgate_wire::peer::history::{
+    Coverage, HistoryReply, KeyRefusals, MINUTE_MS, Membership, RefusalSpan,
+};
 use utoipa::ToSchema;
 
-use super::ClusterRefusals;
+use super::ClusterHistory;
+
+/// The most departed members that a gap names.
+const MAX_NAMED: usize = 5;
+const MAX_UNNAMED_GAPS: usize = 20;
+/// Allows for the clocks of two members.
+const CLOCK_MARGIN_MS: u64 = 2_000;
 
 /// The checks that one counter refused in the last hour, on all members.
 #[derive(Debug, Deserialize, Serialize, ToSchema)]
@@ -17,38 +26,196 @@ pub struct RefusalsBody {
     pub last_at_ms: u64,
 }
 
-impl RefusalsBody {
-    /// `None` if no refusal is known.
-    pub(super) fn new(refusals: &ClusterRefusals, key: KeyHash, now_ms: u64) -> Option<Self> {
-        let members = refusals.by_key.get(&key)?;
-        let idle_ms = members.iter().filter_map(|member| member.idle_ms).min()?;
-        Some(Self {
-            count: members
-                .iter()
-                .map(|member| member.count)
-                .fold(0, u64::saturating_add),
-            last_at_ms: now_ms.saturating_sub(idle_ms),
-        })
-    }
-}
-
-/// How complete the recent refusals are.
+/// When checks with the given attributes were refused, by any limit or block. Times are Unix milliseconds.
 #[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = RefusalHistory)]
 pub struct RefusalHistoryBody {
-    /// How far back the records of all responding members reach; at most an hour.
+    /// How far back the histories of all responding members are complete.
     pub covered_ms: u64,
     /// The members whose refusals are not included, each with the reason.
     pub missing: BTreeMap<String, String>,
+    /// The start of the list: the time that `since` names, or else the start of the oldest history.
+    #[serde(default)]
+    pub since_ms: u64,
+    /// Oldest first. Beyond 500 entries, each covers a longer time.
+    #[serde(default)]
+    pub refusals: Vec<RefusalSpanBody>,
+    /// The times for which the list may lack refusals.
+    #[serde(default)]
+    pub gaps: Vec<GapBody>,
+}
+
+/// Refusals by one limit, in a run of minutes.
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
+#[schema(as = RefusalSpan)]
+pub struct RefusalSpanBody {
+    pub policy: String,
+    /// `blocked` for a block.
+    pub limit: String,
+    /// The `reason` or `cause` of the decisions, or `blocked`.
+    pub reason: String,
+    /// The key attributes that all of the checks had, with credentials masked.
+    pub attributes: BTreeMap<String, String>,
+    pub count: u64,
+    /// The start of the first one's minute.
+    pub from_ms: u64,
+    pub last_at_ms: u64,
+}
+
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
+#[schema(as = HistoryGap)]
+pub struct GapBody {
+    pub from_ms: u64,
+    pub to_ms: u64,
+    /// For people. The wording may change.
+    pub cause: String,
+}
+
+impl RefusalsBody {
+    /// `None` if no refusal is known.
+    pub(super) fn new(history: &ClusterHistory, key: KeyHash) -> Option<Self> {
+        let mut sum = KeyRefusals::default();
+        let replies = history.replies.values();
+        for refusals in replies.filter_map(|reply| reply.counters.get(&key.low())) {
+            sum.add(*refusals);
+        }
+        (sum.count > 0).then_some(Self {
+            count: sum.count,
+            last_at_ms: sum.last_ms,
+        })
+    }
 }
 
 impl RefusalHistoryBody {
-    /// `None` if no counter was looked up.
-    pub(super) fn new(refusals: ClusterRefusals) -> Option<Self> {
-        let members = refusals.by_key.values().flatten();
-        Some(Self {
-            covered_ms: members.map(|member| member.covered_ms).min()?,
-            missing: refusals.missing,
-        })
+    pub(super) fn new(
+        history: ClusterHistory,
+        policies: &Policies,
+        asked_ms: u64,
+        now_ms: u64,
+    ) -> Self {
+        let coverages = history.replies.values().map(|reply| &reply.coverage);
+        let starts = coverages.map(|it| it.started_ms.max(it.dropped_until_ms));
+        let since_ms = starts.min().unwrap_or(now_ms).max(asked_ms);
+        let mut gaps = member_gaps(&history, since_ms);
+        if asked_ms > 0 && asked_ms + MINUTE_MS < since_ms && !history.replies.is_empty() {
+            gaps.push(GapBody {
+                from_ms: asked_ms,
+                to_ms: since_ms,
+                cause: "the members' histories do not reach back that far".to_owned(),
+            });
+        }
+        let (mut refusals, mut unnamed) = (Vec::new(), Vec::new());
+        for mut reply in history.replies.into_values() {
+            refusals.append(&mut reply.refusals);
+            unnamed.append(&mut reply.unnamed);
+        }
+        RefusalSpan::join(&mut refusals, RefusalSpan::MAX);
+        RefusalSpan::join(&mut unnamed, MAX_UNNAMED_GAPS);
+        gaps.extend(unnamed.iter().map(GapBody::of_unnamed));
+        gaps.sort_by_key(|gap| gap.from_ms);
+        let complete_ms = gaps.iter().map(|gap| gap.to_ms).fold(since_ms, u64::max);
+        let refusals = refusals.into_iter();
+        Self {
+            covered_ms: now_ms.saturating_sub(complete_ms),
+            missing: history.missing,
+            since_ms,
+            refusals: refusals
+                .map(|span| RefusalSpanBody::new(span, policies))
+                .collect(),
+            gaps,
+        }
     }
+}
+
+impl RefusalSpanBody {
+    /// A policy may have begun to mask an attribute since the refusals.
+    fn new(span: RefusalSpan, policies: &Policies) -> Self {
+        let keys = policies.policy(&span.policy).map(|it| it.key_attributes());
+        let attributes = span.attributes.into_iter().filter_map(|(name, value)| {
+            let shown = keys?.display(&name, &value);
+            Some((name, shown))
+        });
+        Self {
+            attributes: attributes.collect(),
+            policy: span.policy,
+            limit: span.limit,
+            reason: span.reason,
+            count: span.count,
+            from_ms: span.from_ms,
+            last_at_ms: span.last_ms,
+        }
+    }
+}
+
+impl GapBody {
+    fn of_unnamed(span: &RefusalSpan) -> Self {
+        let RefusalSpan { policy, limit, .. } = span;
+        Self {
+            from_ms: span.from_ms,
+            to_ms: span.last_ms,
+            cause: format!(
+                "{policy}/{limit} refused too many different keys to name them all; refusals without this attribute's value: {}",
+                span.count
+            ),
+        }
+    }
+}
+
+/// The times for which a member has lost its history, or has taken it along.
+fn member_gaps(history: &ClusterHistory, since_ms: u64) -> Vec<GapBody> {
+    let memberships = memberships(history.replies.values());
+    let mut gaps = Vec::new();
+    let mut add = |from_ms: u64, to_ms: u64, cause: String| {
+        let from_ms = from_ms.max(since_ms);
+        gaps.extend((from_ms <= to_ms).then_some(GapBody {
+            from_ms,
+            to_ms,
+            cause,
+        }));
+    };
+    for (name, HistoryReply { coverage, .. }) in &history.replies {
+        let Coverage {
+            started_ms,
+            dropped_until_ms,
+            ..
+        } = *coverage;
+        let joined_ms = memberships.get(name).map_or(started_ms, |it| it.joined_ms);
+        let lacks_start = joined_ms.max(since_ms) + CLOCK_MARGIN_MS < started_ms;
+        if lacks_start || started_ms.max(since_ms + MINUTE_MS) < dropped_until_ms {
+            let cause = format!("{name} has no history of that time");
+            add(joined_ms, started_ms.max(dropped_until_ms), cause);
+        }
+        for time in &coverage.crashes_ms {
+            let cause = format!("{name} started after a crash, which lost its last 5 s or so");
+            add(*time, *time, cause);
+        }
+    }
+    let is_member = |name| history.replies.contains_key(name) || history.missing.contains_key(name);
+    let departed = memberships.iter().filter(|(name, _)| !is_member(**name));
+    let departed = departed.filter_map(|(name, it)| Some((it.left_ms?, it.joined_ms, *name)));
+    let departed = BTreeSet::from_iter(departed.filter(|(left_ms, ..)| *left_ms >= since_ms));
+    if let Some((left_ms, ..)) = departed.last() {
+        let names = departed.iter().rev().map(|(.., name)| name.as_str());
+        let mut names = Vec::from_iter(names.take(MAX_NAMED)).join(", ");
+        if departed.len() > MAX_NAMED {
+            names += &format!(" and {} more", departed.len() - MAX_NAMED);
+        }
+        let joined_ms = departed.iter().map(|(_, joined_ms, _)| *joined_ms).min();
+        let cause = format!("{names} left the cluster, and each member has only its own refusals");
+        add(joined_ms.unwrap_or(since_ms), *left_ms, cause);
+    }
+    gaps
+}
+
+/// When each node was first and last a member, as far as any other knows.
+fn memberships<'a>(
+    replies: impl Iterator<Item = &'a HistoryReply>,
+) -> BTreeMap<&'a String, Membership> {
+    let mut all = BTreeMap::new();
+    for (name, seen) in replies.flat_map(|reply| &reply.coverage.members) {
+        let known = all.entry(name).or_insert(*seen);
+        known.joined_ms = known.joined_ms.min(seen.joined_ms);
+        known.left_ms = known.left_ms.max(seen.left_ms);
+    }
+    all
 }

@@ -15,9 +15,13 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tollgate_limit::{
     AttributeError, Attributes, FairShare, KeyHash, Limit, MismatchCause, Nanos, NodeId, Outcome,
-    Override, OverrideId, Policy, Rule, Tenant, TierNumber, is_mask, parse_network,
+    Override, OverrideId, Policies, Policy, Rule, Tenant, TierNumber, is_mask, parse_address,
+    parse_network,
 };
-use tollgate_wire::peer::Query;
+use tollgate_wire::peer::{
+    Query,
+    history::{HistoryFilter, HistoryQuery},
+};
 use utoipa::ToSchema;
 
 use self::tiers::TierView;
@@ -203,6 +207,22 @@ impl<'a> Customer<'a> {
         block.map(Ruling::Blocked).or_else(|| {
             let by = self.operator.override_for(limit, &self.attributes)?;
             (by.value == TierNumber::Unlimited).then_some(Ruling::Unlimited(by))
+        })
+    }
+
+    /// Selects the customer's refusals under a policy, unless its keys use none of the attributes.
+    pub(crate) fn history_filter(&self, name: &str, policy: &Policy) -> Option<HistoryFilter> {
+        if let Some(guessed) = self.guessed {
+            let value = self.attributes.value(guessed)?;
+            let is_address = parse_address(value).is_some() || parse_network(value).is_some();
+            if policy.attribute_rules().is_address(guessed) && !is_address {
+                return None;
+            }
+        }
+        let attributes = policy.key_attributes().of_query(&self.attributes);
+        (!attributes.is_empty()).then(|| HistoryFilter {
+            policy: name.to_owned(),
+            attributes,
         })
     }
 
@@ -587,19 +607,34 @@ impl UsageBody {
         body
     }
 
-    /// Asks the members for the recent refusals of the listed counters, and whether they know their tenants.
-    pub(crate) async fn add_refusals(&mut self, operator: &dyn Operator) {
+    /// Asks the members for the refusals that `filters` select within `period`, for the last hour's refusals of the
+    /// listed counters, and whether they know their tenants.
+    pub(crate) async fn add_refusals(
+        &mut self,
+        operator: &dyn Operator,
+        policies: &Policies,
+        filters: Vec<HistoryFilter>,
+        period: Option<Nanos>,
+    ) {
         let now_ms = operator.unix_ms();
-        let keys = BTreeSet::from_iter(self.limits.iter().filter_map(LimitUsageBody::refusal_key));
+        let since_ms = period.map_or(0, |period| now_ms.saturating_sub(period.ceil_millis()));
+        let keys = self.limits.iter().filter_map(LimitUsageBody::refusal_key);
+        let query = HistoryQuery {
+            since_ms,
+            filters,
+            counters: keys.map(KeyHash::low).collect(),
+        };
+        if query.filters.is_empty() && query.counters.is_empty() {
+            return;
+        }
         let has_tenant = self.limits.iter().any(|limit| limit.tenant.is_some());
         let tenants = OptionFuture::from(has_tenant.then(|| operator.cluster_tenants()));
-        let (refusals, tenants) =
-            join(operator.cluster_refusals(Vec::from_iter(keys)), tenants).await;
+        let (history, tenants) = join(operator.cluster_history(query), tenants).await;
         let tenants = tenants.unwrap_or_default();
         for limit in &mut self.limits {
             limit.refusals = limit
                 .refusal_key()
-                .and_then(|key| RefusalsBody::new(&refusals, key, now_ms));
+                .and_then(|key| RefusalsBody::new(&history, key));
             if let Some((body, key)) = limit.tenant.as_mut().zip(limit.key) {
                 body.seen = limit.refusals.is_some()
                     || body
@@ -607,7 +642,7 @@ impl UsageBody {
                         .is_some_and(|tenant| tenants.has_seen(key, tenant));
             }
         }
-        self.refusal_history = RefusalHistoryBody::new(refusals);
+        self.refusal_history = Some(RefusalHistoryBody::new(history, policies, since_ms, now_ms));
     }
 
     /// Redacts each block of all policies, except that it refuses the customer and until when.

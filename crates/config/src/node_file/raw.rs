@@ -28,6 +28,7 @@ pub(super) struct RawNode {
     pub(super) standby_timeout_ms: Option<Spanned<Whole>>,
     pub(super) join_timeout: Option<Span>,
     pub(super) dns_ttl: Option<Spanned<String>>,
+    pub(super) history: Option<Spanned<String>>,
     pub(super) zone: Option<Spanned<String>>,
     #[serde(default)]
     pub(super) http: RawHttp,

@@ -8,7 +8,7 @@ use std::{
     ops::Range,
 };
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::{Time, show_time};
 use crate::batch::State;
@@ -30,11 +30,11 @@ const MAX_GAPS: usize = 100;
 const OVERCHARGE: &str = "If a settlement or refund is missing, its estimate stays on the bill";
 
 /// The processes, by boot.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Deserialize, Serialize)]
 pub(super) struct Completeness(HashMap<String, Process>);
 
 /// The `data` of a checkpoint.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 pub(super) struct Checkpoint {
     pub(super) boot: String,
     pub(super) number: u64,
@@ -56,7 +56,7 @@ pub(super) struct Checkpoint {
     left: BTreeMap<String, String>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Deserialize, Serialize)]
 struct Process {
     node: String,
     numbers: Numbers,
@@ -99,10 +99,14 @@ struct Lifetime {
 }
 
 /// A set of numbers, as runs by their first number.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Deserialize, Serialize)]
 pub(super) struct Numbers(BTreeMap<u64, Run>);
 
-#[derive(Clone, Copy, Debug)]
+/// A boot, and the first and the last of some consecutive numbers of its events.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct NumberRun(String, u64, u64);
+
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 struct Run {
     last: u64,
     /// The `until` of its first and of its last checkpoint.
@@ -159,6 +163,48 @@ impl Checkpoint {
 }
 
 impl Completeness {
+    /// Adds what other files show.
+    pub(super) fn add(&mut self, other: Self) {
+        for (boot, process) in other.0 {
+            self.process(&boot, &process.node).add(process);
+        }
+    }
+
+    /// All runs of the processes of which both have some event.
+    pub(super) fn shared_runs(&self, other: &Self) -> Vec<NumberRun> {
+        let mut runs = Vec::new();
+        for (boot, Process { numbers, .. }) in &self.0 {
+            let theirs = other.0.get(boot).into_iter().flat_map(|it| &it.numbers.0);
+            if theirs
+                .into_iter()
+                .any(|(first, run)| numbers.has_any(*first, run.last))
+            {
+                let own = numbers.0.iter();
+                runs.extend(own.map(|(first, run)| NumberRun(boot.clone(), *first, run.last)));
+            }
+        }
+        runs
+    }
+
+    /// Makes the records with these numbers count as repeats.
+    pub(super) fn add_runs(&mut self, runs: Vec<NumberRun>) {
+        for NumberRun(boot, first, last) in runs {
+            let run = Run {
+                last,
+                first_until: None,
+                last_until: None,
+            };
+            self.process(&boot, "").numbers.insert_run(first, run);
+        }
+    }
+
+    pub(super) fn records_of(&self, node: &str) -> u64 {
+        let processes = self.0.values().filter(|process| process.node == node);
+        let runs = processes.flat_map(|process| &process.numbers.0);
+        runs.map(|(first, run)| (run.last - first).saturating_add(1))
+            .fold(0, u64::saturating_add)
+    }
+
     /// Returns whether the record is new.
     pub(super) fn add_record(&mut self, boot: &str, node: &str, number: u64, time: i64) -> bool {
         let process = self.process(boot, node);
@@ -382,6 +428,31 @@ const fn overlaps(time: &Range<i64>, range: &Range<i64>) -> bool {
 }
 
 impl Process {
+    fn add(&mut self, other: Self) {
+        for (first, run) in other.numbers.0 {
+            self.numbers.insert_run(first, run);
+        }
+        for (time, units) in other.repeated_units {
+            *self.repeated_units.entry(time).or_default() += units;
+        }
+        self.last_written = self.last_written.max(other.last_written);
+        self.is_unnumbered |= other.is_unnumbered;
+        self.started = self.started.or(other.started);
+        self.metered_from = self.metered_from.or(other.metered_from);
+        self.interval_ms = self.interval_ms.max(other.interval_ms);
+        self.alive = self.alive.max(other.alive);
+        self.joined = self.joined.into_iter().chain(other.joined).min();
+        self.left = self.left.max(other.left);
+        self.has_predecessor |= other.has_predecessor;
+        self.successors.extend(other.successors);
+        self.stopped = self.stopped.or(other.stopped);
+        self.crashed = self.crashed.or(other.crashed);
+        self.listed = self.listed.max(other.listed);
+        self.losses.extend(other.losses);
+        self.notes.extend(other.notes);
+        self.clock_steps.extend(other.clock_steps);
+    }
+
     /// When another process took over its data directory. One that started while it still ran had a copy.
     fn replaced(&self) -> Option<i64> {
         let last_until = self.numbers.0.values().rev().find_map(|run| run.last_until);
@@ -520,36 +591,50 @@ impl Process {
 impl Numbers {
     /// Returns whether the number is new. A checkpoint has an `until`.
     pub(super) fn insert(&mut self, number: u64, until: Option<i64>) -> bool {
-        let before = self
-            .0
-            .range(..=number)
-            .next_back()
-            .map(|(first, run)| (*first, *run));
-        if before.is_some_and(|(_, run)| number <= run.last) {
-            return false;
+        let is_new = !self.has_any(number, number);
+        if is_new {
+            let run = Run {
+                last: number,
+                first_until: until,
+                last_until: until,
+            };
+            self.insert_run(number, run);
         }
-        let mut run = Run {
-            last: number,
-            first_until: until,
-            last_until: until,
-        };
-        if let Some(after) = number.checked_add(1).and_then(|next| self.0.remove(&next)) {
-            run = run.join(after);
+        is_new
+    }
+
+    fn has_any(&self, first: u64, last: u64) -> bool {
+        let before = self.0.range(..=last).next_back();
+        before.is_some_and(|(_, run)| first <= run.last)
+    }
+
+    /// Joins a run with those that it overlaps or touches.
+    fn insert_run(&mut self, mut first: u64, mut run: Run) {
+        while let Some((&start, &known)) = self.0.range(..=run.last.saturating_add(1)).next_back()
+            && first <= known.last.saturating_add(1)
+        {
+            self.0.remove(&start);
+            run = match start <= first {
+                true => known.join(run),
+                false => run.join(known),
+            };
+            first = first.min(start);
         }
-        match before.filter(|(_, before)| before.last + 1 == number) {
-            Some((first, before)) => self.0.insert(first, before.join(run)),
-            None => self.0.insert(number, run),
-        };
-        true
+        self.0.insert(first, run);
     }
 }
 
 impl Run {
+    /// `next` starts no earlier.
     fn join(self, next: Self) -> Self {
+        let (shorter, longer) = match self.last <= next.last {
+            true => (self, next),
+            false => (next, self),
+        };
         Self {
-            last: next.last,
+            last: longer.last,
             first_until: self.first_until.or(next.first_until),
-            last_until: next.last_until.or(self.last_until),
+            last_until: longer.last_until.or(shorter.last_until),
         }
     }
 }

@@ -5,7 +5,7 @@
 use std::{
     borrow::Cow,
     cmp::Reverse,
-    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    collections::{BTreeSet, HashMap, HashSet},
     io::{self, BufRead},
     mem,
     ops::Range,
@@ -13,16 +13,17 @@ use std::{
 };
 
 use jiff::{ToSpan as _, civil::DateTime, tz::TimeZone};
-use serde::{Deserialize, de::Error as _};
+use serde::{Deserialize, Serialize, de::Error as _};
 use serde_json::{Deserializer, Error, value::RawValue};
 use tollgate_limit::{HashKey, KeyHash, KeyHasher, MAX_RECEIPT_TTL};
 use tollgate_logs::access_log::{collected_json, open_text};
 
 use super::{
     Key, Report, Row, Sum, Time,
-    completeness::{Checkpoint, Completeness, Findings, Numbers},
+    completeness::{Checkpoint, Findings, NumberRun, Numbers},
     replays::Replays,
     show_time, timestamp,
+    totals::{Account, Dated, Record, Replayed, Span, Totals},
 };
 use crate::{
     batch::State,
@@ -37,38 +38,28 @@ const MAX_NAMED: usize = 10;
 const RECEIPT_MARGIN_MS: i64 = 60_000;
 /// The most by which the clocks of two time zones differ.
 const MAX_ZONE_DIFFERENCE_MS: i64 = 26 * 3_600_000;
+/// The memory of an account or a replayed record, without its attributes' text.
+const ACCOUNT_BYTES: usize = 640;
+const SUM_BYTES: usize = 400;
 
 #[derive(Debug)]
 pub struct Ledger {
     query: Query,
     metering_began: Option<Range<i64>>,
-    completeness: Completeness,
-    replays: Replays<Dated>,
+    pub(super) totals: Totals,
+    /// About the memory that the totals' accounts and replayed events take.
+    pub(super) sums_bytes: usize,
     /// The ids of unnumbered records. Those of 0.4.0 end in a number, and are kept by the hash of the rest.
     sequential_ids: HashMap<KeyHash, Numbers>,
     other_ids: HashSet<KeyHash>,
-    /// By the key's hash.
-    accounts: HashMap<String, (Key, BTreeMap<Span, Sum>)>,
-    /// The time zone of each key's limit, by the key's hash. Only if the query [needs it](Query::uses_limits_zones).
-    zones: HashMap<String, TimeZone>,
-    /// The nodes whose usage was summed.
-    nodes: BTreeSet<String>,
     /// The calendar period of the last record.
     calendar: Span,
-    has_events: bool,
-    /// The records and checkpoints that were read, including repeated ones.
-    numbered: u64,
-    unnumbered: u64,
-    sums_unnumbered: bool,
-    /// A warning about the first record that lies on both sides of a boundary.
-    straddling: Option<String>,
-    /// A warning for each file with lines that were skipped.
-    skipped: Vec<String>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Query {
     pub by: Period,
+    #[serde(with = "jiff::fmt::serde::tz::required")]
     pub time_zone: TimeZone,
     /// In Unix milliseconds.
     pub from: Option<i64>,
@@ -80,7 +71,7 @@ pub struct Query {
     pub over: Option<u64>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum Period {
     Day,
@@ -89,10 +80,6 @@ pub enum Period {
     #[cfg_attr(feature = "clap", value(name = "period"))]
     Billing,
 }
-
-/// A start and an exclusive end, in Unix milliseconds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Span(i64, i64);
 
 struct Coverage {
     /// The periods within this time are whole.
@@ -130,45 +117,6 @@ struct Event<'a> {
     formatversion: u64,
     #[serde(borrow)]
     data: &'a RawValue,
-}
-
-/// A record with its place in the report.
-#[derive(Debug)]
-struct Dated {
-    node: Option<String>,
-    time: i64,
-    span: Span,
-    record: Record,
-}
-
-#[derive(Debug, Deserialize)]
-struct Record {
-    policy: Option<String>,
-    limit: String,
-    #[serde(default)]
-    attributes: BTreeMap<String, String>,
-    hash: String,
-    units: i64,
-    refused: u64,
-    #[serde(default)]
-    uncounted: u64,
-    #[serde(default)]
-    uncounted_units: i64,
-    tier: Option<String>,
-    time_zone: Option<String>,
-    period_start: Option<Time>,
-    period_end: Option<Time>,
-    until: Option<Time>,
-    boot: Option<String>,
-    number: Option<u64>,
-    checked: Option<Time>,
-    recovered: Option<[Time; 2]>,
-}
-
-impl Record {
-    fn total_units(&self) -> i128 {
-        i128::from(self.units) + i128::from(self.uncounted_units)
-    }
 }
 
 impl Query {
@@ -227,26 +175,32 @@ impl Ledger {
         Self {
             query,
             metering_began: None,
-            completeness: Completeness::default(),
-            replays: Replays::new(),
+            totals: Totals::default(),
+            sums_bytes: 0,
             sequential_ids: HashMap::new(),
             other_ids: HashSet::new(),
-            accounts: HashMap::new(),
-            zones: HashMap::new(),
-            nodes: BTreeSet::new(),
             calendar: Span::default(),
-            has_events: false,
-            numbered: 0,
-            unnumbered: 0,
-            sums_unnumbered: false,
-            straddling: None,
-            skipped: Vec::new(),
         }
     }
 
     /// States that metering began within these Unix milliseconds. Records that begin then lack nothing earlier.
     pub const fn set_metering_began(&mut self, time: Range<i64>) {
         self.metering_began = Some(time);
+    }
+
+    /// The runs of numbers that this ledger has, of each process for which `other` repeats some.
+    pub fn known_runs(&self, other: &Totals) -> Vec<NumberRun> {
+        self.totals.completeness.shared_runs(&other.completeness)
+    }
+
+    /// Adds what a member has summed, which must repeat no record of this ledger. Files may follow, and repeat any.
+    pub fn add_totals(&mut self, totals: Totals) {
+        self.totals.add(totals);
+    }
+
+    /// How many numbered events of this node the ledger has.
+    pub fn records_of(&self, node: &str) -> u64 {
+        self.totals.completeness.records_of(node)
     }
 
     /// Adds a file. It may also have log lines, as a container's output does, and lines that a crash has cut off.
@@ -256,10 +210,22 @@ impl Ledger {
 
     /// As [`Self::read`]. `file` names the text in warnings.
     pub fn read_text(&mut self, text: impl BufRead, file: &Path) -> Result<(), ReadError> {
+        self.read_lines(text, file, |_| Ok(()))
+    }
+
+    /// As [`Self::read_text`], with a call before each line.
+    pub(super) fn read_lines(
+        &mut self,
+        text: impl BufRead,
+        file: &Path,
+        mut before_line: impl FnMut(&mut Self) -> io::Result<()>,
+    ) -> Result<(), ReadError> {
         let mut skipped = 0_u64;
         let mut first_skipped = None;
         for (number, bytes) in (1_u64..).zip(text.split(b'\n')) {
-            let bytes = bytes.map_err(|error| ReadError::Read(number, error))?;
+            let bytes = before_line(self)
+                .and(bytes)
+                .map_err(|error| ReadError::Read(number, error))?;
             // A power loss and logrotate's `copytruncate` both leave zeros.
             let text = String::from_utf8_lossy(&bytes);
             let line = text.trim_matches(['\u{feff}', '\0', '\r', ' ', '\t']);
@@ -276,7 +242,7 @@ impl Ledger {
                 if matches!(text, Cow::Owned(_)) && line.contains(USAGE) {
                     return Err(ReadError::Invalid(number, "it is not UTF-8".to_owned()));
                 }
-                self.has_events = true;
+                self.totals.has_events = true;
                 continue;
             };
             if line.contains(USAGE) {
@@ -285,13 +251,13 @@ impl Ledger {
                     let cause = error.split(" at line ").next().unwrap_or_default();
                     return Err(ReadError::Invalid(number, cause.to_owned()));
                 }
-                self.has_events = true;
+                self.totals.has_events = true;
             }
             skipped += 1;
             first_skipped.get_or_insert(number);
         }
         if let Some(first) = first_skipped {
-            self.skipped.push(format!(
+            self.totals.skipped.push(format!(
                 "{}: skipped lines that are cut off or are not events: {skipped}, starting with line {first}",
                 file.display()
             ));
@@ -323,12 +289,17 @@ impl Ledger {
         if event.kind == CHECKPOINT {
             let checkpoint: Checkpoint = serde_json::from_str(event.data.get())?;
             match checkpoint.state == State::Crashed {
-                true => self.replays.add_checkpoint(node, event.time.0, checkpoint),
+                true => self.totals.replayed.push(Replayed::Checkpoint {
+                    node: node.to_owned(),
+                    time: event.time.0,
+                    checkpoint,
+                }),
                 false => self
+                    .totals
                     .completeness
                     .add_checkpoint(node, event.time.0, &checkpoint),
             }
-            self.numbered += 1;
+            self.totals.numbered += 1;
             return Ok(());
         }
         let mut record: Record = serde_json::from_str(event.data.get())?;
@@ -344,22 +315,30 @@ impl Ledger {
             record,
         };
         let Some((boot, number)) = boot.zip(number) else {
-            self.unnumbered += 1;
+            self.totals.unnumbered += 1;
             if self.is_new_id(event, node) {
                 self.sum(dated);
             }
             return Ok(());
         };
-        self.numbered += 1;
+        self.totals.numbered += 1;
         if let Some(interval) = recovered {
-            let interval = interval.map(|time| time.0);
-            self.replays
-                .add_record(&boot, node, interval, number, dated);
-        } else if self.completeness.add_record(&boot, node, number, time) {
+            self.sums_bytes += ACCOUNT_BYTES + event.data.get().len();
+            self.totals.replayed.push(Replayed::Record {
+                boot,
+                interval: interval.map(|time| time.0),
+                number,
+                dated,
+            });
+        } else if self
+            .totals
+            .completeness
+            .add_record(&boot, node, number, time)
+        {
             self.sum(dated);
         } else {
             let units = dated.record.total_units().unsigned_abs();
-            self.completeness.add_repeat(&boot, time, units);
+            self.totals.completeness.add_repeat(&boot, time, units);
         }
         Ok(())
     }
@@ -392,7 +371,7 @@ impl Ledger {
         let Some((boot, Ok(number))) = parts.map(|(boot, number)| (boot, number.parse())) else {
             return self.other_ids.insert(hash(&event.id));
         };
-        self.completeness.add_unnumbered(boot, node);
+        self.totals.completeness.add_unnumbered(boot, node);
         self.sequential_ids
             .entry(hash(boot))
             .or_default()
@@ -425,7 +404,7 @@ impl Ledger {
             && boundary < until
             && (range.start..=range.end).contains(&boundary)
         {
-            self.straddling.get_or_insert_with(|| {
+            self.totals.straddling.get_or_insert_with(|| {
                 let advice = if self.query.by == Period::Billing { "" } else { "--by period, or " };
                 let [time, until, boundary] = [time, until, boundary].map(show_time);
                 format!(
@@ -440,25 +419,26 @@ impl Ledger {
             // A correction names no zone, so the report makes the exact selection.
             range.start = range.start.saturating_sub(MAX_ZONE_DIFFERENCE_MS);
             range.end = range.end.saturating_add(MAX_ZONE_DIFFERENCE_MS);
-            if !self.zones.contains_key(&record.hash)
-                && let Some(Ok(zone)) = record.time_zone.as_deref().map(TimeZone::get)
-            {
-                self.zones.insert(record.hash.clone(), zone);
-            }
         }
         // A record outside the range still names the key of a correction within it.
-        let (key, sums) = self.accounts.entry(record.hash).or_default();
-        if key.policy.is_none() {
-            *key = Key {
+        let account = self.totals.accounts.entry(record.hash).or_default();
+        if account.key.policy.is_none() {
+            let is_new = record.policy.is_some() || account.key.limit.is_empty();
+            let text = record.attributes.iter().map(|it| it.0.len() + it.1.len());
+            self.sums_bytes += usize::from(is_new) * (ACCOUNT_BYTES + text.sum::<usize>());
+            account.key = Key {
                 policy: record.policy,
                 limit: record.limit,
                 attributes: record.attributes,
             };
         }
+        account.zone = account.zone.take().or(record.time_zone);
         if !range.contains(&counted_at) {
             return;
         }
-        let sum = sums.entry(span).or_default();
+        let is_new = account.sums.iter().rev().all(|(known, _)| *known != span);
+        self.sums_bytes += usize::from(is_new) * SUM_BYTES;
+        let sum = account.sum_of(span);
         sum.units += i128::from(record.units);
         sum.total_units += total;
         sum.refused += i128::from(record.refused);
@@ -469,26 +449,23 @@ impl Ledger {
             sum.last_refund = sum.last_refund.take().max(Some((time, node.to_owned())));
         }
         if record.number.is_none() {
-            self.sums_unnumbered = true;
-            sum.checks_without_units += u128::from(record.uncounted);
+            self.totals.sums_unnumbered = true;
+            sum.add_checks_without_units(record.uncounted);
         }
-        self.nodes.extend(source);
+        self.totals.nodes.extend(source);
     }
 
     /// Fails if the files have only other lines. One such file among others is normal: the output of an idle node.
     pub fn report(&mut self) -> Result<Report<'_>, ReadError> {
-        if !self.has_events && !self.skipped.is_empty() {
+        if !self.totals.has_events && !self.totals.skipped.is_empty() {
             return Err(ReadError::NoEvents);
         }
-        let replays = mem::replace(&mut self.replays, Replays::new());
-        for dated in replays.resolve(&mut self.completeness) {
-            self.sum(dated);
-        }
+        self.sum_replays();
         if self.query.uses_limits_zones() {
-            for (hash, (_, sums)) in &mut self.accounts {
-                let zone = self.zones.get(hash).unwrap_or(&self.query.time_zone);
-                let range = self.query.range_in(zone);
-                sums.retain(|span, _| range.contains(&(span.1 - 1)));
+            for Account { zone, sums, .. } in self.totals.accounts.values_mut() {
+                let zone = zone.as_deref().and_then(|name| TimeZone::get(name).ok());
+                let range = (self.query).range_in(zone.as_ref().unwrap_or(&self.query.time_zone));
+                sums.retain(|(span, _)| range.contains(&(span.1 - 1)));
             }
         }
         let Coverage {
@@ -501,14 +478,14 @@ impl Ledger {
         } = self.coverage();
         let mut rows = self.rows(whole);
         // Among numbered records, a line that mattered leaves a gap.
-        if self.numbered == 0 || self.unnumbered > 0 {
-            warnings.extend(self.skipped.clone());
+        if self.totals.numbered == 0 || self.totals.unnumbered > 0 {
+            warnings.extend(self.totals.skipped.clone());
         }
-        warnings.extend(self.straddling.clone());
-        if self.accounts.is_empty() && self.numbered == 0 {
+        warnings.extend(self.totals.straddling.clone());
+        if self.totals.accounts.is_empty() && self.totals.numbered == 0 {
             warnings.push("the files have no usage; set `meter = true` on a limit".to_owned());
         }
-        if self.sums_unnumbered {
+        if self.totals.sums_unnumbered {
             let text =
                 "records of release 0.4.0 cannot be checked for gaps, and name no billing period";
             warnings.push(text.to_owned());
@@ -519,26 +496,52 @@ impl Ledger {
             false => warnings.extend(refunds_without_checks(&rows)),
         }
         warnings.extend(checks_without_units(&rows));
-        rows.retain(|row| {
+        rows.retain_mut(|row| {
+            (row.sum.checks_without_units, row.sum.last_refund) = (None, None);
             self.query
                 .over
                 .is_none_or(|over| row.sum.total_units > over.into())
         });
         Ok(Report {
             rows,
-            nodes: &self.nodes,
-            horizon: horizon.filter(|_| !self.sums_unnumbered),
+            nodes: &self.totals.nodes,
+            horizon: horizon.filter(|_| !self.totals.sums_unnumbered),
             warnings,
             losses: notes,
             unfinished,
-            has_totals: self.numbered > 0,
+            has_totals: self.totals.numbered > 0,
         })
+    }
+
+    fn sum_replays(&mut self) {
+        let mut replays = Replays::new();
+        for replayed in mem::take(&mut self.totals.replayed) {
+            match replayed {
+                Replayed::Record {
+                    boot,
+                    interval,
+                    number,
+                    dated,
+                } => {
+                    let node = dated.node.as_deref().unwrap_or("a node").to_owned();
+                    replays.add_record(&boot, &node, interval, number, dated);
+                }
+                Replayed::Checkpoint {
+                    node,
+                    time,
+                    checkpoint,
+                } => replays.add_checkpoint(&node, time, checkpoint),
+            }
+        }
+        for dated in replays.resolve(&mut self.totals.completeness) {
+            self.sum(dated);
+        }
     }
 
     /// Compares the time that the sums depend on with the time that the files cover.
     fn coverage(&self) -> Coverage {
         let query = &self.query;
-        let spans = BTreeSet::from_iter(self.accounts.values().flat_map(|(_, sums)| sums.keys()));
+        let spans = self.totals.spans();
         let mut range = query.range();
         if let Some(first) = spans.first().filter(|_| query.is_whole) {
             range.start = range.start.min(first.0);
@@ -559,14 +562,17 @@ impl Ledger {
             notes,
             beginning,
             horizon,
-        } = self.completeness.findings(&(range.start..needed_until));
+        } = self
+            .totals
+            .completeness
+            .findings(&(range.start..needed_until));
         let bounds = spans.iter().flat_map(|span| [span.0, span.1]);
         let boundaries = bounds.chain(query.from).chain(query.to);
         let boundaries = boundaries.filter(|time| (range.start..=range.end).contains(time));
-        warnings.extend(self.completeness.clock_steps(&boundaries.collect()));
+        warnings.extend(self.totals.completeness.clock_steps(&boundaries.collect()));
         if let Some((beginning, from)) = beginning.zip(query.from)
             && range.start < beginning
-            && self.unnumbered == 0
+            && self.totals.unnumbered == 0
             && !self
                 .metering_began
                 .as_ref()
@@ -594,7 +600,7 @@ impl Ledger {
                 format!(
                     "the period that ends at {} can still be corrected; it is final in files that reach {}",
                     show_time(end),
-                    show_time(self.completeness.next_checkpoint(end + delay))
+                    show_time(self.totals.completeness.next_checkpoint(end + delay))
                 )
             });
             // Without `--to`, periods that are not whole are expected.
@@ -613,7 +619,7 @@ impl Ledger {
     /// An edited window gives a key a second hash. Its row sums both, and shows the lower one.
     fn rows(&self, covered: Range<i64>) -> Vec<Row<'_>> {
         let mut rows = HashMap::new();
-        for (hash, (key, sums)) in &self.accounts {
+        for (hash, Account { key, sums, .. }) in &self.totals.accounts {
             let is_ambiguous = key.policy.is_none()
                 || key.attributes.values().any(|value| may_be_shortened(value));
             for (span, sum) in sums {
@@ -675,11 +681,11 @@ fn refunds_without_checks(rows: &[Row<'_>]) -> Vec<String> {
 }
 
 fn checks_without_units(rows: &[Row<'_>]) -> Option<String> {
-    let uncounted = rows.iter().filter(|row| row.sum.checks_without_units > 0);
-    let count: u128 = uncounted
-        .clone()
-        .map(|row| row.sum.checks_without_units)
-        .sum();
+    let uncounted = rows
+        .iter()
+        .filter(|row| row.sum.checks_without_units.is_some());
+    let counts = rows.iter().filter_map(|row| row.sum.checks_without_units);
+    let count: u128 = counts.map(u128::from).sum();
     let names = BTreeSet::from_iter(uncounted.map(Row::key_name));
     let names = Vec::from_iter(names.into_iter().take(MAX_NAMED)).join(", ");
     (count > 0).then(|| {

@@ -37,6 +37,41 @@ pub struct Attributes<'a> {
     spellings: Option<Box<Spellings>>,
 }
 
+/// A copy of a check's attributes in one allocation, for after its request is gone.
+#[derive(Debug)]
+pub struct PackedAttributes {
+    /// Each name, followed by its value.
+    text: String,
+    lengths: SmallVec<[usize; 2], 4>,
+    proxied: bool,
+    reading: Option<Reading>,
+    other_paths: Option<Box<OtherPaths>>,
+    spellings: Option<Box<Spellings>>,
+}
+
+impl PackedAttributes {
+    #[must_use]
+    pub fn unpack(&self) -> Attributes<'_> {
+        let mut rest = self.text.as_str();
+        let mut take = |length: usize| {
+            let taken;
+            (taken, rest) = rest.split_at(length);
+            Cow::Borrowed(taken)
+        };
+        let lengths = self.lengths.iter();
+        Attributes {
+            pairs: lengths
+                .map(|[name, value]| (take(*name), take(*value)))
+                .collect(),
+            proxied: self.proxied,
+            masking: Masking::ByName,
+            reading: self.reading,
+            other_paths: self.other_paths.clone(),
+            spellings: self.spellings.clone(),
+        }
+    }
+}
+
 /// What masks mean in a set of attributes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Masking {
@@ -274,6 +309,24 @@ impl<'a> Attributes<'a> {
                 .collect(),
             proxied: self.proxied,
             masking: self.masking,
+            reading: self.reading,
+            other_paths: self.other_paths.clone(),
+            spellings: self.spellings.clone(),
+        }
+    }
+
+    /// As [`Self::to_static`], for a check that will rarely need the copy.
+    #[inline]
+    #[must_use]
+    pub fn pack(&self) -> PackedAttributes {
+        let lengths = self.iter().map(|(name, value)| [name.len(), value.len()]);
+        let lengths = SmallVec::from_iter(lengths);
+        let mut text = String::with_capacity(lengths.as_flattened().iter().sum());
+        text.extend(self.iter().flat_map(<[&str; 2]>::from));
+        PackedAttributes {
+            text,
+            lengths,
+            proxied: self.proxied,
             reading: self.reading,
             other_paths: self.other_paths.clone(),
             spellings: self.spellings.clone(),

@@ -101,7 +101,7 @@ pub(super) fn count_in_metrics(
         Call::Check | Call::Acquire | Call::Reserve if is_blocked => {
             context.traffic.count_refusal_without_counter();
         }
-        Call::Check | Call::Acquire | Call::Reserve => context.traffic.count(params.now, limits),
+        Call::Check | Call::Acquire | Call::Reserve => context.traffic.count(limits),
         // An internal check, which is not client traffic.
         Call::Claim => {}
         // The request's own check has been counted.

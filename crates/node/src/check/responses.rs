@@ -25,7 +25,10 @@ impl EntryNode {
         finish: impl Fn(LimitCheck) -> F + Send + Sync + 'static,
     ) -> NowOrLater<Decision> {
         let observers = Observers {
-            sample: Some(Sample::only_for_bans(request, &selected)),
+            sample: Some(Sample::only_for_bans(
+                request.subject.attributes(),
+                &selected,
+            )),
             span: None,
         };
         let attributes = request.subject.attributes();

@@ -9,12 +9,13 @@ use futures_util::future::join_all;
 use thiserror::Error;
 use tokio::time::timeout;
 use tollgate_limit::{Attributes, Enforcement, KeyHash, Limit, Nanos, NodeId};
-use tollgate_telemetry::{JsonSource, LimitActivity, key_label};
+use tollgate_telemetry::{History, JsonSource, LimitActivity, key_label};
 use tollgate_wire::{
     identity::Identity,
     peer::{
-        Hello, KeyRefusals, Query, QueryReply, Request, TrafficSnapshot,
+        Hello, Query, QueryReply, Request, TrafficSnapshot,
         health::{ClosedKey, KeyLabel, ListedBan},
+        history::{HistoryQuery, HistoryReply},
         sharing::TenantSnapshot,
     },
 };
@@ -22,6 +23,7 @@ use tollgate_wire::{
 use super::Node;
 use crate::{
     adjustments::CorrectionObserver,
+    clock::Clock as _,
     link::{Link, open_stream},
     transport::frames::{Filled, FrameReader},
 };
@@ -77,10 +79,35 @@ impl Node {
             .await
     }
 
-    /// Each member's recent refusals of these counters, in their order. Returns within 4 s.
-    pub async fn cluster_refusals(&self, keys: Vec<KeyHash>) -> Replies<Vec<KeyRefusals>> {
-        self.query_all(&Query::Refusals(keys), content_of!(Refusals))
+    #[must_use]
+    pub fn history(&self) -> &Arc<History> {
+        &self.traffic.history
+    }
+
+    /// What each member's history has for a query; `None` if it keeps none. Returns within 4 s.
+    pub async fn cluster_history(&self, query: HistoryQuery) -> Replies<Option<Box<HistoryReply>>> {
+        self.query_all(&Query::History(query), content_of!(History))
             .await
+    }
+
+    /// Has each member remove everything with one of these attributes from its history. Returns within 4 s.
+    pub async fn erase_history(&self, values: Vec<(String, String)>) -> Replies<()> {
+        self.query_all(&Query::Erase(values), content_of!(Erase))
+            .await
+    }
+
+    /// One member's response to a poll of its usage; `null` if it has not enabled events. Returns within 2 s.
+    pub async fn member_usage(
+        &self,
+        member: &NodeId,
+        poll: String,
+    ) -> Result<String, InspectionError> {
+        let (query, routes) = (Query::Usage(poll), self.routes.load_full());
+        let reply = match *member == self.config.node {
+            true => self.respond(&query),
+            false => self.query_peer(routes.link_to(member), &query).await?,
+        };
+        content_of!(Usage)(reply).ok_or(InspectionError::Unreachable)
     }
 
     /// What every member knows of tenants. Returns within 4 s.
@@ -113,11 +140,9 @@ impl Node {
     /// The bans that this node has started or met, some of which may have been lifted.
     #[must_use]
     pub fn listed_bans(&self, enforcement: Enforcement) -> Vec<ListedBan> {
-        let bans = match enforcement {
-            Enforcement::Enforced => &self.traffic.hot.bans,
-            Enforcement::Shadow => &self.traffic.hot.shadow_bans,
-        };
-        bans.snapshot(self.now(), &self.policies())
+        let unix_ms = self.clock.unix_millis(self.now());
+        let bans = self.history().bans(enforcement);
+        bans.snapshot(unix_ms, &self.policies())
     }
 
     /// Sets the function that writes this node's health snapshot, which must fit a frame. Only the first call counts.
@@ -132,17 +157,15 @@ impl Node {
         self.query_all(&Query::Health, content_of!(Health)).await
     }
 
-    /// Sets the observer of corrections, and the function that lists this node's recent events within one frame. Only
+    /// Sets the observer of corrections, and the function that answers a poll of usage within one frame. Only
     /// the first call counts.
     pub fn enable_events(
         &self,
         observer: Arc<dyn CorrectionObserver>,
-        recent: Box<dyn Fn() -> String + Send + Sync>,
+        usage: Box<dyn Fn(&str) -> String + Send + Sync>,
     ) {
         self.actions.observer.get_or_init(|| observer);
-        self.traffic
-            .events
-            .get_or_init(|| JsonSource(Box::new(move |_query| recent())));
+        self.traffic.usage.get_or_init(|| JsonSource(usage));
     }
 
     /// The recent events of every member, this node first; `null` if it has not enabled them. Returns within 4 s.
@@ -185,7 +208,7 @@ impl Node {
     /// only the first [`Query::MAX_KEYS`]. Returns within 4 s.
     pub async fn resolve_aliases(&self, mut aliases: Vec<KeyHash>) -> BTreeMap<KeyHash, KeyHash> {
         aliases.truncate(Query::MAX_KEYS);
-        let known_here = self.traffic.hot.resolve(&aliases);
+        let known_here = self.traffic.hot.resolve(&aliases, self.history());
         if known_here.len() == aliases.len() {
             return known_here.into_iter().collect();
         }
@@ -198,13 +221,19 @@ impl Node {
             .collect()
     }
 
+    fn respond(&self, query: &Query) -> QueryReply {
+        let now = self.now();
+        let unix_ms = self.clock.unix_millis(now);
+        self.traffic.respond(now, unix_ms, &self.local.store, query)
+    }
+
     async fn query_all<T>(
         &self,
         query: &Query,
         content_of: fn(QueryReply) -> Option<T>,
     ) -> Replies<T> {
         let content = |reply| content_of(reply).ok_or(InspectionError::Unreachable);
-        let own_reply = self.traffic.respond(self.now(), &self.local.store, query);
+        let own_reply = self.respond(query);
         let mut replies = vec![(self.config.node.clone(), content(own_reply))];
 
         let permit = timeout(TIMEOUT, self.inspection_permits.acquire()).await;

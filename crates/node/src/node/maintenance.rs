@@ -147,6 +147,7 @@ impl Maintenance {
     fn do_housekeeping(&mut self, node: &Node, now: Nanos, elapsed: Nanos) {
         follow_wall_clock(node);
         node.traffic.sample(now);
+        node.traffic.history.expire(node.clock.unix_millis(now));
         node.operator_state.expire();
         // A node has "caught up" once it has received the operators' overrides from its peers. Record that promptly.
         node.operator_state.update_caught_up();

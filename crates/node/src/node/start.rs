@@ -15,7 +15,7 @@ use tokio::{
 use tollgate_cluster::Zone;
 use tollgate_limit::{OverrideIndex, Policies, SpecError};
 use tollgate_store::StoreConfig;
-use tollgate_telemetry::{Traffic, limit_worths};
+use tollgate_telemetry::{History, Traffic, limit_worths};
 use tollgate_wire::identity::BootId;
 
 use super::{
@@ -131,6 +131,7 @@ pub struct NodeSetup {
     pub was_active: bool,
     pub credentials: Credentials,
     pub persistence: Option<Persistence>,
+    pub history: Arc<History>,
     /// Runs QUIC and the checks of peers, and may have many threads.
     pub workers: Handle,
     pub surroundings: Surroundings,
@@ -276,7 +277,7 @@ impl NodeSetup {
             adjuster: Arc::new(adjuster),
             operator_state: Arc::new(operator_state),
             spans: Arc::new(spans),
-            traffic: Arc::new(Traffic::new(clock.now())),
+            traffic: Arc::new(Traffic::new(clock.now(), Arc::clone(&self.history))),
         })
     }
 }

@@ -25,6 +25,7 @@ use super::{
     checks::{CheckHandler, IncomingCheck},
 };
 use crate::{
+    clock::Clock as _,
     link::{MAX_SHAPES, Shape},
     transport::frames::{FrameReader, FramesError, StreamError},
 };
@@ -232,7 +233,8 @@ impl Stream {
                 return Err(malformed("a response to no pull"));
             }
             Request::Query(query) => {
-                let reply = server.traffic.respond(now, &server.local.store, &query);
+                let (store, unix_ms) = (&server.local.store, server.local.clock.unix_millis(now));
+                let reply = server.traffic.respond(now, unix_ms, store, &query);
                 frame::put_versioned(out, frame.version, id, |body| reply.put(body))?;
             }
             Request::Hello(_) => return Err(malformed("a second hello")),

@@ -140,7 +140,7 @@ pub(super) mod events {
         Ok(())
     }
 
-    pub(crate) fn open(_: &NodeSettings) -> Result<Option<Sinks>, StartError> {
+    pub(crate) fn open(_: &NodeSettings, _: &Arc<History>) -> Result<Option<Sinks>, StartError> {
         Ok(None)
     }
 

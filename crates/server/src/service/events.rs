@@ -34,12 +34,16 @@ const KEEP_USAGE: &str = "its data directory is deleted with its pod, so give it
     or set `events.file` to \"-\" and collect its output";
 
 impl Service {
-    /// Starts to create events.
-    pub(crate) fn enable_events(&self, events: &Arc<Events>) {
+    /// Starts to create events. `usage` responds to the polls of `tollgate usage`.
+    pub(crate) fn enable_events(
+        &self,
+        events: &Arc<Events>,
+        usage: Box<dyn Fn(&str) -> String + Send + Sync>,
+    ) {
         let node = &self.node;
         events.handle_policies(&node.policies());
-        let listed = Arc::clone(self.events.get_or_init(|| Arc::clone(events)));
-        node.enable_events(events.clone(), Box::new(move || listed.recent.to_json()));
+        self.events.get_or_init(|| Arc::clone(events));
+        node.enable_events(events.clone(), usage);
         tollgate_node::spawn_boxed(follow_members(Arc::clone(node), Arc::clone(events)));
     }
 
@@ -86,11 +90,11 @@ impl Service {
                 let node = Arc::clone(&self.node);
                 let events = Arc::clone(events);
                 let policy = name.to_owned();
-                let attributes = attributes.to_static();
+                let attributes = attributes.pack();
                 NowOrLater::Later(Box::pin(async move {
                     let mut decision = decision.await;
                     let check = MeteredCheck {
-                        attributes: &attributes,
+                        attributes: &attributes.unpack(),
                         cost,
                         call,
 

@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 use tollgate_api::{ClusterView, ClusterWarnings, Operator as _, WarningKind};
 use tollgate_limit::{Nanos, NodeId};
+use tollgate_node::Clock as _;
 use tollgate_node::{InspectionError, Node, TokioClock};
 use tollgate_wire::{
     frame::MAX_PEER_FRAME,
@@ -115,19 +116,18 @@ impl Service {
         tollgate_node::spawn_boxed(Arc::clone(self).follow_departures(durability));
     }
 
+    /// Notes the members in the history.
+    ///
     /// A leaving member may be the only one on which a limit has applied. This node then drops its skipped checks of
     /// that limit, which alone would cause a false warning. The same holds for the duties that its callers have fulfilled.
     async fn follow_departures(self: Arc<Self>, durability: Durability) {
         let (mut views, mut asked) = (self.node.control().changes(), BTreeSet::new());
-        let mut known =
-            BTreeSet::from_iter(self.node.view().members.iter().map(|member| member.boot));
+        views.mark_changed();
         while views.changed().await.is_ok() {
             let view = self.node.view();
-            let boots = BTreeSet::from_iter(view.members.iter().map(|member| member.boot));
-            if !known.is_subset(&boots) {
-                *self.last_departure.lock() = Some(self.node.now());
-            }
-            known = boots;
+            let names = view.members.iter().map(|member| member.node.to_string());
+            let unix_ms = self.node.clock().unix_millis(self.node.now());
+            (self.node.history()).handle_members(unix_ms, &names.collect());
             let leaving = || view.members.iter().filter(|it| it.phase == Phase::Leaving);
             for member in leaving().filter(|it| !asked.contains(&it.boot)) {
                 let own = health_snapshot::observe(&self.node);

@@ -8,7 +8,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 use tollgate_api::{
-    ClusterEvents, ClusterRefusals, ClusterView, ClusterWarnings, CounterError, CounterQuery,
+    ClusterEvents, ClusterHistory, ClusterView, ClusterWarnings, CounterError, CounterQuery,
     CounterView, IdentifiedCounter, MemberTraffic, Metrics, Operator, Readiness, Switches,
     TapQuery, TappedChecks, TenantSnapshots, TrafficView,
 };
@@ -18,6 +18,7 @@ use tollgate_limit::{
     OverrideSpec, SpecError,
 };
 use tollgate_node::{Clock as _, Node, TokioClock};
+use tollgate_wire::peer::history::HistoryQuery;
 
 use super::{Service, events, health, read_counter, tap};
 use crate::warnings::fair_share;
@@ -173,27 +174,41 @@ impl Operator for Service {
         }
     }
 
-    fn cluster_refusals(&self, keys: Vec<KeyHash>) -> BoxFuture<'_, ClusterRefusals> {
+    fn cluster_history(&self, query: HistoryQuery) -> BoxFuture<'_, ClusterHistory> {
         Box::pin(async move {
-            let mut found = ClusterRefusals::default();
-            let departure = *self.last_departure.lock();
-            let complete_ms = departure.map_or(u64::MAX, |at| {
-                self.node.now().saturating_sub(at).ceil_millis()
-            });
-            for (member, response) in self.node.cluster_refusals(keys.clone()).await {
+            let mut found = ClusterHistory::default();
+            for (member, response) in self.node.cluster_history(query).await {
                 let reason = match response {
-                    Ok(refusals) => {
-                        for (key, mut refusals) in keys.iter().zip(refusals) {
-                            refusals.covered_ms = refusals.covered_ms.min(complete_ms);
-                            found.by_key.entry(*key).or_default().push(refusals);
-                        }
+                    Ok(Some(reply)) => {
+                        found.replies.insert(member.to_string(), *reply);
                         continue;
                     }
+                    Ok(None) => "its `history` is off".to_owned(),
                     Err(error) => error.to_string(),
                 };
                 found.missing.insert(member.to_string(), reason);
             }
             found
+        })
+    }
+
+    fn erase_history(
+        &self,
+        values: Vec<(String, String)>,
+    ) -> BoxFuture<'_, BTreeMap<String, String>> {
+        Box::pin(async move {
+            let replies = self.node.erase_history(values).await.into_iter();
+            let failed = replies.filter_map(|(member, reply)| Some((member, reply.err()?)));
+            failed
+                .map(|(member, error)| (member.to_string(), error.to_string()))
+                .collect()
+        })
+    }
+
+    fn member_usage(&self, member: NodeId, poll: String) -> BoxFuture<'_, Result<String, String>> {
+        Box::pin(async move {
+            let response = self.node.member_usage(&member, poll).await;
+            response.map_err(|error| error.to_string())
         })
     }
 

@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use tollgate_cluster::Zone;
 use tollgate_limit::HashKey;
 use tollgate_node::{
-    Clients, ControlHost, InlineLimits, Node, NodeConfig, NodeSetup, Seed, Surroundings,
+    Clients, ControlHost, History, InlineLimits, Node, NodeConfig, NodeSetup, Seed, Surroundings,
     TokioClock,
     certificates::Validity,
     credentials::{CredentialPem, Credentials, Holder},
@@ -125,6 +125,7 @@ impl Rig {
             was_active: false,
             credentials,
             persistence,
+            history: Arc::new(History::new(History::DEFAULT_RETENTION, 0)),
             workers: Handle::current(),
             surroundings,
         };

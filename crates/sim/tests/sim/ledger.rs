@@ -205,7 +205,7 @@ async fn audit(rig: &Rig, entries: &[Entry], fault: Fault<'_>, jobs: Vec<Job>) -
     let started = rig.network().now();
     let bill = Arc::new(Bill::default());
     for Entry { node, .. } in entries {
-        node.enable_events(bill.clone(), Box::new(String::new));
+        node.enable_events(bill.clone(), Box::new(|_| String::new()));
     }
     let loses_refunds = matches!(fault, Fault::Split(_, length) if length > LONGEST_REFUND_WAIT);
     let run =

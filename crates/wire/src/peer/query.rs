@@ -15,6 +15,7 @@ use tollgate_limit::KeyHash;
 use super::{
     TrafficSnapshot,
     as_tuple::{self, AsTuple as _},
+    history::{HistoryQuery, HistoryReply},
     sharing::TenantSnapshot,
     tag,
 };
@@ -43,14 +44,16 @@ pub enum Query {
     },
     /// What it knows of the buckets and tenants of limits with `fair_by`.
     Tenants,
-    /// Its recent refusals of these counters.
-    Refusals(
-        #[serde(serialize_with = "as_tuple::serialize", deserialize_with = "keys")] Vec<KeyHash>,
-    ),
+    /// A customer's refusals in its history.
+    History(HistoryQuery),
     /// The counters that have these [aliases](tollgate_limit::Limit::alias_of).
     Aliases(
         #[serde(serialize_with = "as_tuple::serialize", deserialize_with = "keys")] Vec<KeyHash>,
     ),
+    /// Removes everything from its history that has one of these attributes, each a name and a value.
+    Erase(Vec<(String, String)>),
+    /// The next page of the sums of its usage records. The request is a JSON object.
+    Usage(#[serde(deserialize_with = "codec::text")] String),
 }
 
 /// The reply to the [`Query`] of the same name. Only append variants.
@@ -64,20 +67,13 @@ pub enum QueryReply {
     Tap(String),
     Traffic(Box<TrafficSnapshot>),
     Tenants(TenantSnapshot),
-    /// In the order of the query.
-    Refusals(Vec<KeyRefusals>),
+    /// `None` if the member keeps no history.
+    History(Option<Box<HistoryReply>>),
     /// Each alias that the member knows, and its counter's key.
     Aliases(#[serde(with = "as_tuple")] Vec<(KeyHash, KeyHash)>),
-}
-
-/// The recent refusals of one counter, among the checks that one node received.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeyRefusals {
-    pub count: u64,
-    /// The time since the last one, if there was any.
-    pub idle_ms: Option<u64>,
-    /// How far back the node's record is complete.
-    pub covered_ms: u64,
+    Erase(()),
+    /// JSON, which is `null` if the member keeps no events.
+    Usage(String),
 }
 
 impl Query {

@@ -2,9 +2,12 @@
 
 use tollgate_limit::{KeyHash, SharedBucket, TenantShare};
 use tollgate_wire::peer::{
-    CheckCounts, KeyCounts, KeyRefusals, LimitChecks, LimitCounts, PeriodSnapshot, Query,
-    QueryReply, RefusedKey, Reply, Request, ShadowSnapshot, TrafficSnapshot, is_unknown_request,
-    put_reply, put_request, read_request,
+    CheckCounts, KeyCounts, LimitChecks, LimitCounts, PeriodSnapshot, Query, QueryReply,
+    RefusedKey, Reply, Request, ShadowSnapshot, TrafficSnapshot,
+    history::{
+        Coverage, HistoryFilter, HistoryQuery, HistoryReply, KeyRefusals, Membership, RefusalSpan,
+    },
+    is_unknown_request, put_reply, put_request, read_request,
     sharing::{TenantName, TenantSnapshot},
 };
 
@@ -93,6 +96,72 @@ fn tenants() -> TenantSnapshot {
     }
 }
 
+fn pairs() -> Vec<(String, String)> {
+    vec![("c".to_owned(), "d".to_owned())]
+}
+
+fn span(from_ms: u64, last_ms: u64, count: u64) -> RefusalSpan {
+    let [policy, limit, reason] = ["p", "l", "r"].map(str::to_owned);
+    RefusalSpan {
+        policy,
+        limit,
+        reason,
+        attributes: pairs(),
+        from_ms,
+        last_ms,
+        count,
+    }
+}
+
+fn history() -> HistoryReply {
+    let membership = Membership {
+        joined_ms: 8,
+        left_ms: Some(9),
+    };
+    HistoryReply {
+        refusals: vec![span(1, 2, 3)],
+        unnamed: Vec::new(),
+        counters: [(
+            2,
+            KeyRefusals {
+                count: 3,
+                last_ms: 4,
+            },
+        )]
+        .into(),
+        coverage: Coverage {
+            started_ms: 5,
+            dropped_until_ms: 6,
+            crashes_ms: vec![7],
+            members: [("n".to_owned(), membership)].into(),
+        },
+    }
+}
+
+#[test]
+fn joined_spans_keep_their_count_and_fit_a_frame() {
+    let minute = |number: u64| span(number * 60_000, number * 60_000 + 59_999, 1);
+    let mut spans = Vec::from([3, 0, 1].map(minute));
+    RefusalSpan::join(&mut spans, 2);
+    assert_eq!(spans, [span(0, 119_999, 2), minute(3)]);
+
+    let mut spans = Vec::from_iter((0..400).map(|number| minute(number * number)));
+    for (number, span) in spans.iter_mut().enumerate() {
+        span.attributes
+            .push(("path".to_owned(), format!("{number:4000}")));
+    }
+    RefusalSpan::join(&mut spans, RefusalSpan::MAX);
+    assert_eq!(spans.iter().map(|span| span.count).sum::<u64>(), 400);
+    assert_eq!(spans[0].attributes, pairs());
+    let reply = HistoryReply {
+        refusals: spans,
+        ..history()
+    };
+    QueryReply::History(Some(Box::new(reply)))
+        .put(&mut Vec::new())
+        .unwrap();
+}
+
 #[test]
 fn queries_keep_their_bytes() {
     for (query, golden) in [
@@ -107,7 +176,19 @@ fn queries_keep_their_bytes() {
             "31 03 05 06",
         ),
         (Query::Tenants, "31 04"),
-        (Query::Refusals(vec![KEY]), "31 05 01 01 02"),
+        (
+            Query::History(HistoryQuery {
+                since_ms: 7,
+                filters: vec![HistoryFilter {
+                    policy: "p".to_owned(),
+                    attributes: pairs(),
+                }],
+                counters: vec![2],
+            }),
+            "31 05 07 01 0170 01 0163 0164 01 02",
+        ),
+        (Query::Erase(pairs()), "31 07 01 0163 0164"),
+        (Query::Usage("{}".to_owned()), "31 08 027b7d"),
         (Query::Aliases(vec![KEY]), "31 06 01 01 02"),
     ] {
         let request = Request::Query(query);
@@ -124,11 +205,6 @@ fn replies_keep_their_bytes_and_reject_any_other_length() {
         "01 01 070809 02 040506 01 0170 016c 010203 040506 03 01 {KEY_COUNTS} \
          01 {KEY_COUNTS} 09 01 0163 0164 01 0170 016c 03 00"
     );
-    let refusals = KeyRefusals {
-        count: 2,
-        idle_ms: Some(3),
-        covered_ms: 4,
-    };
     for (reply, golden) in [
         (QueryReply::Health("{}".to_owned()), "0e 03 027b7d"),
         (QueryReply::Events("[]".to_owned()), "31 01 025b5d"),
@@ -141,7 +217,12 @@ fn replies_keep_their_bytes_and_reject_any_other_length() {
             QueryReply::Tenants(tenants()),
             "31 04 01 0102 0903 07 01 0102 0903 0170 016c 00 0174 01 0102 030405 01 0102 06",
         ),
-        (QueryReply::Refusals(vec![refusals]), "31 05 01 02 0103 04"),
+        (
+            QueryReply::History(Some(Box::new(history()))),
+            "31 05 01 01 0170 016c 0172 01 0163 0164 010203 00 01 02 0304 0506 0107 01 016e 08 0109",
+        ),
+        (QueryReply::Erase(()), "31 07"),
+        (QueryReply::Usage("{}".to_owned()), "31 08 027b7d"),
         (QueryReply::Aliases(vec![(KEY, KEY)]), "31 06 01 0102 0102"),
     ] {
         let mut body = Vec::new();

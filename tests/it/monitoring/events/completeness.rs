@@ -10,7 +10,10 @@ use rand::{
 use serde_json::Value;
 use tollgate_events::usage::{Ledger, Period, Query};
 
-use super::world::{HOUR, MONTH_END, World};
+use super::{
+    cluster_usage::report_of_members,
+    world::{HOUR, MONTH_END, World},
+};
 
 const DAY: u64 = 24 * HOUR;
 const MONTH_START: u64 = MONTH_END - 30 * DAY;
@@ -146,13 +149,8 @@ fn restore(world: &mut World) {
     world.start(0);
 }
 
-/// Reads the files in any order, some of them twice.
-fn report(world: &mut World, files: &[String], flags: Flags) -> Option<Value> {
-    let mut files = [files, &files[..files.len() / 4]].concat();
-    files.shuffle(&mut world.random);
-    let path = world.folder.path().join("all");
-    fs::write(&path, files.join("\n")).unwrap();
-    let mut ledger = Ledger::new(Query {
+fn query(flags: Flags) -> Query {
+    Query {
         by: flags.by,
         time_zone: TimeZone::UTC,
         from: flags.from.map(u64::cast_signed),
@@ -160,7 +158,16 @@ fn report(world: &mut World, files: &[String], flags: Flags) -> Option<Value> {
         is_whole: flags.is_whole,
         over: None,
         local_times: [None; 2],
-    });
+    }
+}
+
+/// Reads the files in any order, some of them twice.
+fn report(world: &mut World, files: &[String], flags: Flags) -> Option<Value> {
+    let mut files = [files, &files[..files.len() / 4]].concat();
+    files.shuffle(&mut world.random);
+    let path = world.folder.path().join("all");
+    fs::write(&path, files.join("\n")).unwrap();
+    let mut ledger = Ledger::new(query(flags));
     ledger.read(&path).unwrap();
     let mut json = Vec::new();
     ledger.report().ok()?.write_json(&mut json).unwrap();
@@ -290,6 +297,10 @@ fn check_intact_files(seed: u64, scenario: Scenario, world: &mut World, crashes:
             scenario == Scenario::ClockSteps || warnings.is_empty(),
             "{context}"
         );
+        if flags.from.is_none() && flags.to == Some(MONTH_END) {
+            let of_members = report_of_members(&world.disk.files, &query(flags));
+            assert_eq!(of_members, report, "{context}");
+        }
         if flags.from.is_none() && flags.to.is_none() {
             assert_eq!(
                 notes(&report).matches("crashed between").count(),

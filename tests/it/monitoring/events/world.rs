@@ -10,7 +10,7 @@ use tollgate_limit::{
     Attributes, Call, CheckId, Cost, Decider, Decision, HashKey, LimitCheck, MeteredCheck, Nanos,
     NodeId, Outcome, Policies, Verdict,
 };
-use tollgate_node::{Clock as _, CorrectionObserver as _, TokioClock};
+use tollgate_node::{Clock as _, CorrectionObserver as _, History, TokioClock};
 use tollgate_wire::receipt;
 
 const KEY: HashKey = HashKey::new([7; 16]);
@@ -121,7 +121,13 @@ impl World {
         };
         let outbox = Arc::new(Outbox::for_file(tollgate_config::EventType::ALL.into()));
         let clock = TokioClock::new(self.now);
-        let events = Arc::new(Events::new(process, clock.clone(), vec![outbox.clone()]));
+        let history = Arc::new(History::new(History::DEFAULT_RETENTION, self.now));
+        let events = Arc::new(Events::new(
+            process,
+            clock.clone(),
+            vec![outbox.clone()],
+            history,
+        ));
         events.handle_policies(&policies("quota", true, "fixed-window"));
         let folder = self.folder.path().join(number.to_string());
         let recorder = Recorder::open(events.clone(), &folder, HOUR).unwrap();

@@ -152,7 +152,7 @@ fn finds_a_bare_value(page: &mut Page) {
     shows(
         page,
         "#usage",
-        "p0/per-key.*3 used.*Refused 7 checks, last at.*known for the last",
+        "p0/per-key.*3 used.*Refused 7 checks in the last hour, last at.*Refusals since.*p0/per-key refused \\d checks? .limit_exceeded. from",
     );
     page.until(
         "the URL has the mask",

@@ -216,7 +216,7 @@ or may not have happened, and it is safe to repeat. A reset of a saved counter g
 the restore would undo it. Naming a tenant of a shared bucket gets 400, because the reset affects all tenants.";
 
 pub(crate) const USAGE: &str = "\
-Reads without charging, and includes recent refusals. A limit is listed if all its key attributes are given and no given
+Reads without charging, and lists past refusals. A limit is listed if all its key attributes are given and no given
 attribute excludes it. More than 256 such limits are a 400. For a shared bucket, the attributes of `fair_by` also identify
 the counter. A counter has an `error` if its owner did not respond or a masked key is unknown.";
 
@@ -236,8 +236,15 @@ pub(crate) const WARNINGS: &str = "\
 Programs should read a warning's `kind`, because its `message` may change. A new pause appears within 2 s.";
 
 pub(crate) const EVENTS: &str = "\
-Lists the last 100 thresholds, 100 bans and 100 changes. A node's list ends with its process, and has at most 128 KiB of
-each type. A token with `policies` sees only the events that name one of them.";
+Lists the last 1,000 changes and the last 100 events of each other type in the members' histories. A member keeps at most
+480 KiB of changes and 128 KiB of each other type. A token with `policies` sees only the events that name one of them.";
+
+pub(crate) const CLUSTER_USAGE: &str = "\
+Only the command is stable: any release may change `poll` and the response. The status is 503 if the member does not respond.";
+
+pub(crate) const ERASE: &str = "\
+Removes the refusals, listed bans and recent events that have this value. Counters, bans themselves, overrides and event
+files stay. The status is 503 if a member does not respond, and the others then have erased the customer.";
 
 pub(crate) const TENANTS: &str =
     "Names come from sampled checks, so a rare tenant may be left out under load.";

@@ -207,6 +207,19 @@ pub(crate) const CUSTOMER_ATTRIBUTES: Parameter = query(
     Kind::Attributes,
     "`attr.<name>=<value>` for each known attribute; a credential may be masked.",
 );
+pub(crate) const SINCE: Parameter = query(
+    "since",
+    Kind::Text,
+    "How far back to list refusals, such as `2d`; the whole history if omitted.",
+);
+pub(crate) const ERASED_ATTRIBUTE: Parameter = query(
+    "attributes",
+    Kind::Attributes,
+    "One `attr.<name>=<value>`; a credential may be masked.",
+);
+pub(crate) const MEMBER: Parameter = query("member", Kind::Text, "The member's id.").required();
+pub(crate) const POLL: Parameter =
+    query("poll", Kind::Text, "The report and its next page.").required();
 pub(crate) const PERIOD: Parameter = query(
     "period",
     Kind::Text,

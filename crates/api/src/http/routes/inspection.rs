@@ -215,23 +215,26 @@ fn tap_query(uri: &Uri, scope: Scope<'_>) -> Result<TapQuery, Problem> {
     Ok(query)
 }
 
-/// `GET /v1/usage?policy=&value=&attr.<name>=`.
+/// `GET /v1/usage?policy=&value=&since=&attr.<name>=`.
 pub(super) async fn usage<L: Limiter, O: Operator>(
     State(shared): State<Arc<Shared<L, O>>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Response {
-    const PARAMETERS: &str = "`policy`, `value` and `attr.<name>`, each at most once";
+    const PARAMETERS: &str = "`policy`, `value`, `since` and `attr.<name>`, each at most once";
     let scope = caller.scope();
     let body = async {
-        let query = AttributeQuery::parse(&uri, ["policy", "value"], PARAMETERS)?;
+        let query = AttributeQuery::parse(&uri, ["policy", "value", "since"], PARAMETERS)?;
         let (operator, loaded) = (&*shared.operator, shared.limiter.policies());
         let mut policies: Vec<_> = loaded
             .iter()
             .filter(|(name, _)| scope.contains(name))
             .collect();
         policies.sort_unstable_by_key(|(name, _)| *name);
-        let [policy, value] = &query.named;
+        let [policy, value, since] = &query.named;
+        let period = since.as_deref().map(duration::parse).transpose();
+        let period =
+            period.map_err(|it| Fault::new("since", it.to_string(), "a duration, such as `2d`"))?;
         if let Some(wanted) = policy {
             scope.require(wanted)?;
             Problem::unless_decidable(wanted, &*shared.limiter)?;
@@ -253,7 +256,12 @@ pub(super) async fn usage<L: Limiter, O: Operator>(
         })?;
         let mut body = UsageBody::new(&usage, &customers, operator);
         body.lacks_policy_files = shared.limiter.lacks_policy_files();
-        body.add_refusals(operator).await;
+        let filters = policies.iter().flat_map(|(name, policy)| {
+            let customers = customers.iter();
+            customers.filter_map(|customer| customer.history_filter(name, policy))
+        });
+        let filters = filters.collect();
+        body.add_refusals(operator, &loaded, filters, period).await;
         if !scope.is_all() {
             body.redact_shared_blocks();
         }

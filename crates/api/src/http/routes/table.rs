@@ -23,7 +23,9 @@ use super::absent::openapi;
 #[cfg(feature = "all-protocols")]
 use super::monitoring::openapi;
 #[cfg(feature = "http")]
-use super::{adjust, admin, envoy, explain, inspection, keys, monitoring, overrides, switches};
+use super::{
+    adjust, admin, envoy, explain, inspection, keys, monitoring, overrides, records, switches,
+};
 #[cfg(feature = "http")]
 use crate::{http::Shared, limiter::Limiter, operator::Operator};
 use crate::{http::endpoint::Access, token::Role};
@@ -277,6 +279,23 @@ endpoints! {
             ])
             .errors(&[400]);
     }
+    ClusterUsage("cluster_usage", Access::Unscoped(Role::Read)) {
+        get "/v1/cluster/usage" => records::member_usage,
+            Operation::new(
+                ResponseKind::Object,
+                "Returns a part of one member's sums of its usage records, for `tollgate usage`.",
+            )
+            .description(descriptions::CLUSTER_USAGE)
+            .parameters([parameters::MEMBER, parameters::POLL])
+            .errors(&[400, 503]);
+    }
+    History("history", Access::Unscoped(Role::Operator)) {
+        delete "/v1/history" => records::erase,
+            Operation::no_content("Erases a customer from the history of every member.")
+                .description(descriptions::ERASE)
+                .parameters([parameters::ERASED_ATTRIBUTE])
+                .errors(&[400, 503]);
+    }
     Usage("usage", Access::Scoped(Role::Read)) {
         get "/v1/usage" => inspection::usage,
             Operation::json::<UsageBody>(
@@ -286,6 +305,7 @@ endpoints! {
             .parameters([
                 parameters::ONLY_POLICY,
                 parameters::BARE_VALUE,
+                parameters::SINCE,
                 parameters::CUSTOMER_ATTRIBUTES,
             ])
             .errors(&[400, 404, 503]);

@@ -198,7 +198,8 @@ impl KeyBuilder {
     }
 
     /// The value of any attribute, found and made canonical as for the key.
-    pub(super) fn read<'a>(
+    #[inline]
+    pub(in crate::policy) fn read<'a>(
         &self,
         reader: &AttributeReader,
         attributes: &'a Attributes<'_>,
@@ -217,6 +218,11 @@ impl KeyBuilder {
         hasher.part(name.as_bytes());
         hasher.part(value.as_bytes());
         hasher.finish()
+    }
+
+    /// The lengths of the IPv4 and the IPv6 networks that share a counter.
+    pub(in crate::policy) const fn prefixes(&self) -> [u8; 2] {
+        [self.ipv4_prefix, self.ipv6_prefix]
     }
 
     /// Starts a key, to which the caller adds the values.

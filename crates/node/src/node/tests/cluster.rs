@@ -102,6 +102,7 @@ impl Cluster {
             was_active: false,
             credentials,
             persistence: None,
+            history: Arc::new(crate::History::new(crate::History::DEFAULT_RETENTION, 0)),
             workers: tokio::runtime::Handle::current(),
             surroundings,
         };

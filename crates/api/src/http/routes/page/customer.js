@@ -4,6 +4,8 @@
 /** A bare value of this length that no attribute has usage for may be a credential, and stays out of the URL. */
 const CREDENTIAL_LENGTH = 16;
 const MAX_RELATED_KEYS = 5;
+/** The latest runs of refusals that are shown unfolded. */
+const SHOWN_REFUSALS = 5;
 /** What is looked up: `attributes`, a bare `value` or null, and their `query`. */
 let lookup = null;
 
@@ -82,7 +84,7 @@ async function showCustomer() {
   }
   updateUrl(asked, usage);
   const card = (limit) => usageCard(limit, asked.attributes, usage.blocks.find((it) => !it.policy || it.policy === limit.policy));
-  const isFound = usage.blocks.length || used.some(identifies);
+  const isFound = usage.blocks.length || used.some(identifies) || usage.refusal_history?.refusals.length;
   const others = usage.limits.filter((limit) => !used.includes(limit));
   const unknown = others.filter((limit) => limit.unknown_mask);
   const unused = others.filter((limit) => !limit.unknown_mask);
@@ -97,9 +99,9 @@ async function showCustomer() {
     ...(isFound ? [] : [noUsageCard(asked, usage)]),
     ...usage.blocks.map(blockCard),
     ...used.toSorted((one, other) => Boolean(other.counter?.reason) - Boolean(one.counter?.reason)).map(card),
+    ...(usage.refusal_history ? refusalHistoryCards(usage.refusal_history) : []),
     ...relatedKeysCard(asked, isFound),
     ...folds.map(fold),
-    ...(usage.refusal_history ? [refusalHistoryCard(usage.refusal_history)] : []),
   ]);
 }
 
@@ -135,17 +137,26 @@ function relatedKeysCard({ attributes, value }, isFound) {
   return links.length ? [withId("related", element("div", element("small", title), ...links))] : [];
 }
 
-/** @param {{covered_ms: number, missing: Object<string, string>}} history */
-function refusalHistoryCard({ covered_ms: covered, missing }) {
+/** Lists the customer's refusals, newest first, and says where the list is incomplete. */
+function refusalHistoryCards({ since_ms: since, refusals, gaps, missing }) {
+  const time = (ms) => new Date(ms).toLocaleString();
+  const lines = refusals.toReversed().map((span) => withId([span.from_ms, span.policy, span.limit, span.reason, span.attributes], element("p",
+    element("b", limitName(span.policy, span.limit)),
+    ` refused ${counted(span.count, "check")} (${span.reason}) from ${time(span.from_ms)} to ${time(span.last_at_ms)}. `,
+    element("small", pairsText(span.attributes)))));
   const reasons = [...Map.groupBy(Object.keys(missing), (id) => missing[id])];
-  return withId("history", element("div",
-    element("small", `Refusals are known for the last ${duration(covered)}. For older ones, read “refused” in “tollgate usage”, which covers limits with “meter = true”.`),
+  const card = withId("history", element("div",
+    element("small", `${lines.length ? "Refusals" : "No refusal is known"} since ${time(since)}${lines.length ? ":" : "."}`),
+    ...lines.slice(0, SHOWN_REFUSALS),
+    ...gaps.map((gap) => element("small.trouble", `Refusals up to ${time(gap.to_ms)} may be missing: ${gap.cause}.`)),
     ...reasons.map(([reason, ids]) => element("small.trouble", `Those of ${listed(ids)} are missing: ${reason}.`))));
+  const earlier = lines.slice(SHOWN_REFUSALS);
+  return earlier.length ? [card, fold(["refused", "Earlier refusals", earlier])] : [card];
 }
 
 /** @param {{count: number, last_at_ms: number}} refusals */
 function refusalsText({ count, last_at_ms: last }, whose) {
-  return `Refused ${counted(count, "check")}${whose}, last at ${new Date(last).toLocaleTimeString()} (${duration(nodeTime - last).split(" ")[0]} ago).`;
+  return `Refused ${counted(count, "check")}${whose} in the last hour, last at ${new Date(last).toLocaleTimeString()} (${duration(nodeTime - last).split(" ")[0]} ago).`;
 }
 
 function overrideText(override) {
