@@ -31,6 +31,12 @@ def cpu_nanos(pid: int) -> int:
     return time.clock_gettime_ns(~pid << 3 | 2)
 
 
+def peak_mib(pid: int) -> float:
+    """The most memory that a process has had resident."""
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith("VmHWM")) / 1024
+
+
 def quic_options(address: str, folder: Path) -> list[str]:
     """The options of `tollgate bench` for a node of `tollgate dev`."""
     files = {"authority": "authority.pem", "certificate": "client.pem", "key": "client.key"}
