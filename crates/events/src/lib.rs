@@ -11,7 +11,7 @@
 //! Internal to Tollgate: any release may change this crate. Use `tollgate-ratelimit` or `tollgate-embedded`.
 
 #![cfg_attr(
-    not(all(feature = "usage", feature = "writer")),
+    not(all(feature = "files", feature = "writer")),
     allow(dead_code, reason = "the full build reports it")
 )]
 

@@ -5,7 +5,7 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
-    io::{self, BufRead as _, BufReader, ErrorKind, Read, Write as _},
+    io::{self, BufRead, BufReader, ErrorKind, Read, Write as _},
     os::unix::fs::{FileExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
 };
@@ -228,14 +228,16 @@ pub(super) fn if_present<T: Default>(result: io::Result<T>) -> io::Result<T> {
 
 /// Counts up to the first error, so a damaged file gives its readable lines.
 fn count_lines(path: &Path) -> io::Result<usize> {
+    Ok(open_lines(path)?.split(b'\n').map_while(Result::ok).count())
+}
+
+/// Opens the active file or a rotated one.
+pub(super) fn open_lines(path: &Path) -> io::Result<impl BufRead + use<>> {
     let mut text: Box<dyn Read> = Box::new(File::open(path)?);
     if path.extension().is_some_and(|extension| extension == "gz") {
         text = Box::new(MultiGzDecoder::new(text));
     }
-    Ok(BufReader::new(text)
-        .split(b'\n')
-        .map_while(Result::ok)
-        .count())
+    Ok(BufReader::new(text))
 }
 
 fn require_regular(path: &Path) -> io::Result<()> {

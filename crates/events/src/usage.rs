@@ -18,7 +18,7 @@ use std::{
 use jiff::Timestamp;
 use litemap::LiteMap;
 use serde::{Deserialize, Serialize};
-use tollgate_logs::format::{grouped, printable};
+use tollgate_limit::text::{grouped, printable};
 
 pub use self::{
     completeness::NumberRun,

@@ -276,8 +276,8 @@ impl Destination for FileSink {
             // Files may have been collected. If the folder is unreadable, the next write reports it.
             drop(file.scan());
         }
-        let advice = "the event files are above 75% of events.max_disk_mb, at which the oldest is deleted; collect the \
-                      rotated files, or raise the cap";
+        let advice = "the event files are above 75% of events.max_disk_mb, at which the oldest is deleted; move or delete the \
+                      rotated files that you have billed, or raise the cap";
         events.status.record_fill(advice, file.bytes(), *max_bytes);
     }
 }

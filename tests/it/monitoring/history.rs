@@ -119,7 +119,14 @@ pub(crate) fn assert_ticket_is_answered(before_restart: impl FnOnce(&mut Dev)) {
         assert_eq!(refusals(&dev, &[0], "api", neighbour, "192.0.2.1"), 0);
     }
     assert_eq!(refusals(&dev, &[0, 1, 2], "api", "acme", "192.0.2.1"), 3);
-    assert_eq!(refusals(&dev, &[0, 0, 1, 2], "api", "acme", "192.0.2.2"), 2);
+    until("those charges of the rate are rolled back", WITHIN, || {
+        let counter = dev
+            .node(0)
+            .get("/v1/keys?policy=api&limit=rate&attr.customer=acme");
+        (counter.unwrap().body["used"] == 0).then_some(())
+    });
+    assert_eq!(refusals(&dev, &[0, 0], "api", "acme", "192.0.2.2"), 0);
+    assert_eq!(refusals(&dev, &[1, 2], "api", "acme", "192.0.2.3"), 2);
     let guesses = refusals(&dev, &[1; 4], "login", "acme", "192.0.2.2");
     run(&dev, "overrides block customer=acme", "");
     assert_eq!(refusals(&dev, &[0], "api", "acme", "192.0.2.2"), 1);

@@ -99,9 +99,16 @@ fn the_guides_billing_procedure_gives_the_invoice_once_it_is_final() {
         .find(|text| text.starts_with("Report usage"))
         .unwrap();
     let blocks = section.split("```sh\n").skip(1);
-    let script = String::from_iter(blocks.filter_map(|rest| rest.split("```").next()));
-    let folder = tempfile::tempdir().unwrap();
-    let root = folder.path();
+    let scripts = Vec::from_iter(blocks.filter_map(|rest| rest.split("```").next()));
+    let [of_cluster, with_files] = scripts[..] else {
+        panic!("{scripts:?}");
+    };
+    let cluster = Dev::start(&DevOptions {
+        nodes: 1,
+        policies: "",
+        more: &[],
+    });
+    let root = &cluster.folder;
     // Stands in for ssh: each host's `/var/lib/tollgate` is a folder here.
     let shell = root.join("remote-shell");
     let text = "#!/bin/bash\nhost=$1; shift\nexec \"${@//\\/var\\/lib\\/tollgate/$PWD/$host}\"\n";
@@ -111,9 +118,10 @@ fn the_guides_billing_procedure_gives_the_invoice_once_it_is_final() {
     let folders =
         [binary, &program("rsync")].map(|file| file.parent().unwrap().display().to_string());
     let path = format!("{}:/usr/bin:/bin", folders.join(":"));
-    let bill = |world: &World| {
-        for number in 0..3 {
-            let events = root.join(format!("n{}/events", number + 1));
+    // The one member has the files of two nodes, and the third is gone.
+    let bill = |world: &World, script: &str| {
+        for (number, host) in ["n1", "n1", "n3"].into_iter().enumerate() {
+            let events = root.join(host).join("events");
             fs::create_dir_all(&events).unwrap();
             let node = format!(r#""node":"n{number}""#);
             let own = world
@@ -121,10 +129,12 @@ fn the_guides_billing_procedure_gives_the_invoice_once_it_is_final() {
                 .files
                 .iter()
                 .filter(|lines| lines.contains(&node));
-            fs::write(events.join("events.jsonl"), String::from_iter(own.cloned())).unwrap();
+            let file = events.join(format!("events.jsonl.{number}"));
+            fs::write(file, String::from_iter(own.cloned())).unwrap();
         }
         let mut bash = Command::new("bash");
-        bash.args(["-ec", &script])
+        bash.args(["-ec", script])
+            .env("TOLLGATE_TO", &cluster.nodes[0].http)
             .env("PATH", &path)
             .env("RSYNC_RSH", &shell);
         bash.current_dir(root).output().unwrap()
@@ -139,10 +149,11 @@ fn the_guides_billing_procedure_gives_the_invoice_once_it_is_final() {
     world.pass(2_000);
     world.settle(2, 600);
     world.reserve(0, ["acme", "pro"], 5);
-    let early = bill(&world);
+    let early = bill(&world, with_files);
     assert_eq!(early.status.code(), Some(1), "{early:?}");
     (0..14).for_each(|_| world.pass(HOUR));
-    let output = bill(&world);
+    assert_eq!(bill(&world, of_cluster).status.code(), Some(1));
+    let output = bill(&world, with_files);
     assert!(output.status.success(), "{output:?}");
     let invoice = fs::read(root.join("november.json")).unwrap();
     let invoice: serde_json::Value = serde_json::from_slice(&invoice).unwrap();

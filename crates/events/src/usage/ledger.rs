@@ -16,6 +16,7 @@ use jiff::{ToSpan as _, civil::DateTime, tz::TimeZone};
 use serde::{Deserialize, Serialize, de::Error as _};
 use serde_json::{Deserializer, Error, value::RawValue};
 use tollgate_limit::{HashKey, KeyHash, KeyHasher, MAX_RECEIPT_TTL};
+#[cfg(feature = "files")]
 use tollgate_logs::access_log::{collected_json, open_text};
 
 use super::{
@@ -204,20 +205,23 @@ impl Ledger {
     }
 
     /// Adds a file. It may also have log lines, as a container's output does, and lines that a crash has cut off.
+    #[cfg(feature = "files")]
     pub fn read(&mut self, file: &Path) -> Result<(), ReadError> {
         self.read_text(open_text(file).map_err(ReadError::Open)?, file)
     }
 
     /// As [`Self::read`]. `file` names the text in warnings.
+    #[cfg(feature = "files")]
     pub fn read_text(&mut self, text: impl BufRead, file: &Path) -> Result<(), ReadError> {
-        self.read_lines(text, file, |_| Ok(()))
+        self.read_lines(text, file, collected_json, |_| Ok(()))
     }
 
-    /// As [`Self::read_text`], with a call before each line.
+    /// Adds a text. `unwrap` finds the event in a line that a log collector has wrapped.
     pub(super) fn read_lines(
         &mut self,
         text: impl BufRead,
         file: &Path,
+        unwrap: impl Fn(&str) -> Option<String>,
         mut before_line: impl FnMut(&mut Self) -> io::Result<()>,
     ) -> Result<(), ReadError> {
         let mut skipped = 0_u64;
@@ -232,12 +236,10 @@ impl Ledger {
             if line.is_empty() {
                 continue;
             }
-            let added = self
-                .add_line(line)
-                .or_else(|error| match collected_json(line) {
-                    Some(payload) => self.add_line(&payload),
-                    None => Err(error),
-                });
+            let added = self.add_line(line).or_else(|error| match unwrap(line) {
+                Some(payload) => self.add_line(&payload),
+                None => Err(error),
+            });
             let Err(error) = added else {
                 if matches!(text, Cow::Owned(_)) && line.contains(USAGE) {
                     return Err(ReadError::Invalid(number, "it is not UTF-8".to_owned()));

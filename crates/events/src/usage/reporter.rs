@@ -14,7 +14,6 @@ use std::{
 
 use parking_lot::{Condvar, Mutex};
 use tollgate_limit::Nanos;
-use tollgate_logs::access_log::open_text;
 use tollgate_node::{Clock as _, TokioClock};
 
 use super::{
@@ -23,9 +22,8 @@ use super::{
     poll::{FORMAT, Poll, Response},
     totals::Totals,
 };
-use crate::batch::State;
+use crate::{batch::State, rotating_file::open_lines};
 
-/// Above this, the sums so far are sent, and the command adds the later ones to them.
 const MAX_SUMS_BYTES: usize = 64 << 20;
 /// Small enough not to delay a check on the thread that passes it on.
 const PAGE_BYTES: usize = 64 << 10;
@@ -38,6 +36,8 @@ const MAX_MILLICORES: u64 = 500;
 
 pub struct Reporter {
     source: Source,
+    /// Above this, the sums so far are sent, and the command adds the later ones to them.
+    max_sums_bytes: usize,
     clock: TokioClock,
     /// The process's CPU limit in millicores, if it has one.
     cpu_limit: Box<dyn Fn() -> Option<u64> + Send + Sync>,
@@ -74,19 +74,24 @@ struct Worker {
     job: Arc<Job>,
     clock: TokioClock,
     millicores: u64,
+    max_sums_bytes: usize,
     rested_at: Nanos,
     /// The text for the next page.
     text: String,
 }
 
 impl Reporter {
+    /// The sums may take a quarter of `max_memory_bytes`, up to 64 MiB.
     pub fn new(
         source: Source,
+        max_memory_bytes: u64,
         clock: TokioClock,
         cpu_limit: Box<dyn Fn() -> Option<u64> + Send + Sync>,
     ) -> Self {
+        let quarter = usize::try_from(max_memory_bytes / 4).unwrap_or(usize::MAX);
         Self {
             source,
+            max_sums_bytes: quarter.min(MAX_SUMS_BYTES),
             clock,
             cpu_limit,
             current: Mutex::default(),
@@ -142,6 +147,7 @@ impl Reporter {
             job: Arc::clone(&job),
             clock: self.clock.clone(),
             millicores: share.clamp(1, MAX_MILLICORES),
+            max_sums_bytes: self.max_sums_bytes,
             rested_at: now,
             text: String::new(),
         };
@@ -211,8 +217,8 @@ impl Worker {
             }
             let all_bytes = read_bytes + files.iter().map(|(_, bytes)| bytes).sum::<u64>();
             for (path, bytes) in files {
-                match open_text(&path) {
-                    Err(_) if !path.exists() => {}
+                match open_lines(&path) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                     text => self.read(&mut ledger, text, &path)?,
                 }
                 read_bytes += bytes;
@@ -239,12 +245,17 @@ impl Worker {
             io::Error::other(format!("cannot sum {}: {cause}", path.display()))
         };
         let text = text.map_err(|error| located(&error))?;
-        let read = ledger.read_lines(text, path, |ledger| {
-            if ledger.sums_bytes > MAX_SUMS_BYTES {
-                self.send_sums(ledger)?;
-            }
-            self.rest_if_due()
-        });
+        let read = ledger.read_lines(
+            text,
+            path,
+            |_| None,
+            |ledger| {
+                if ledger.sums_bytes > self.max_sums_bytes {
+                    self.send_sums(ledger)?;
+                }
+                self.rest_if_due()
+            },
+        );
         read.map_err(|error| located(&error))
     }
 

@@ -435,10 +435,10 @@ impl Cell {
     }
 }
 
-/// A value as a row has it: short, and on one line.
+/// A value as a row has it: short, and without control characters.
 pub(super) fn stored_text(value: &str) -> Cow<'_, str> {
-    if value.contains('\n') {
-        let line = value.replace('\n', "\u{fffd}");
+    if value.contains(char::is_control) {
+        let line = value.replace(char::is_control, "\u{fffd}");
         return stored_text(&line).into_owned().into();
     }
     value[..value.floor_char_boundary(MAX_VALUE_BYTES)].into()

@@ -25,7 +25,13 @@ fn reporter(data_dir: &Path) -> Reporter {
         data_dir: data_dir.to_owned(),
         file: Some(data_dir.join("events.jsonl")),
     };
-    Reporter::new(source, TokioClock::new(MONTH_END), Box::new(|| None))
+    // So little memory that a member sends its sums many times.
+    Reporter::new(
+        source,
+        20_000,
+        TokioClock::new(MONTH_END),
+        Box::new(|| None),
+    )
 }
 
 fn poll(reporter: &Reporter, download: &Download) -> Response {

@@ -202,7 +202,11 @@ fn cautions_against_a_lower_limit(page: &mut Page) {
 
     search(page, "customer=c");
     let tiers = "p3/per-customer.*If plan=pro: 100 used, 300 left.*Otherwise: 100 used, 0 left";
-    shows(page, "#usage", &format!("{tiers}.*meter = true"));
+    shows(
+        page,
+        "#usage",
+        &format!("{tiers}.*No refusal is known since"),
+    );
     page.until(
         "an unknown tier has no bar",
         "!byId('usage').firstChild.querySelector('.meter')",
