@@ -11,7 +11,7 @@
 {{- if and (or $hasWebhook $hasFile) (eq .Values.mode "statefulset") }}
   {{- $cap := regexFind `(?m)^\s*max_disk_mb\s*=\s*[0-9_]+` $events | replace "_" "" | regexFind "[0-9]+" | default 1024 }}
   {{- $onDisk := and $hasFile (not (regexMatch `(?m)^\s*file\s*=\s*["']-["']` $events)) }}
-  {{- /* The usage journal normally stays below 256 MiB. */}}
+  {{- /* The usage journal and the history normally stay below 256 MiB. */}}
   {{- $needed := add .Values.persistence.maxDiskMb (ternary $cap 0 $hasWebhook) (ternary $cap 0 $onDisk) 256 }}
   {{- $size := .Values.persistence.size }}
   {{- $unit := regexFind "[A-Za-z]*$" $size }}
