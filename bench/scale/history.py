@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Measures a flood of a million refused addresses, beside a node whose history is off.
 
-A customer is refused before and after the flood, and must be found after a restart. Requires Linux. Files go to TMPDIR.
+One limit refuses them for the CPU, and sixteen for the memory and the disk, which fills the history. A customer is
+refused before and after that flood, and must be found after a restart. Requires Linux. Files go to TMPDIR.
 """
 
 import argparse
@@ -9,32 +10,40 @@ import json
 import subprocess
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 
-from harness import servers
-from harness.servers import Node
+from harness import paired, servers
+from harness.servers import Cluster, Node
 
-POLICIES = """limit = [
-    { name = "address", key = ["ip"], limit = 0, window = "1m" },
-    { name = "rate", key = ["customer"], limit = 1000, window = "1m" },
-]"""
+RATE = '[[limit]]\nname = "rate"\nkey = ["customer"]\nlimit = 1000\nwindow = "1m"\n'
 
 
-def measure(node: Node, addresses: int) -> tuple[float, float]:
-    """Returns the nanoseconds of a refusal, and the node's peak MiB."""
-    (node.folder / "policies.toml").write_text(POLICIES)
-    url = node.addresses["http"]
-    customer = [node.binary, "check", f"--to={url}", "customer=acme", "ip=192.0.2.1"]
+def set_policies(node: Node, limits: int) -> None:
+    closed = (f'[[limit]]\nname = "address-{at}"\nkey = ["ip"]\nlimit = 0\nwindow = "1m"\n' for at in range(limits))
+    (node.folder / "policies.toml").write_text(RATE + "".join(closed))
+
+
+def flood(options: argparse.Namespace, cluster: Cluster, seconds: int) -> float:
+    """Returns the nanoseconds of each limit's refusal."""
+    [node] = cluster["nodes"]
+    before = servers.cpu_nanos(node["pid"])
+    target = servers.quic_options(node["quic"], Path(cluster["dir"]))
+    refused = -servers.metric(node["http"], "tollgate_limit_refusals_total")
+    servers.load(options.binary, "bench", "--allow-billed", *target, f"--clients={options.addresses}", f"--seconds={seconds}")
+    refused += servers.metric(node["http"], "tollgate_limit_refusals_total")
+    return (servers.cpu_nanos(node["pid"]) - before) / refused
+
+
+def peak_mib(options: argparse.Namespace, node: Node) -> float:
+    set_policies(node, 16)
+    customer = [node.binary, "check", f"--to={node.addresses['http']}", "customer=acme", "ip=192.0.2.1"]
     with node.running() as cluster:
-        pid = cluster["nodes"][0]["pid"]
         subprocess.run(customer, capture_output=True, check=False)
-        before = servers.cpu_nanos(pid)
-        target = servers.quic_options(node.addresses["quic"], node.folder)
-        while (refusals := node.metric("tollgate_limit_refusals_total")) < 5 * addresses:
-            servers.load(node.binary, "bench", "--allow-billed", *target, f"--clients={addresses}", "--seconds=5")
-        nanos = servers.cpu_nanos(pid) - before
+        flood(options, cluster, 30)
         subprocess.run(customer, capture_output=True, check=False)
-        return nanos / refusals, servers.peak_mib(pid)
+        print(f"{node.metric('tollgate_limit_refusals_total') / 16:.0f} checks were refused")
+        return servers.peak_mib(cluster["nodes"][0]["pid"])
 
 
 def main() -> None:
@@ -45,17 +54,19 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         plain, node = (Node(options.binary, Path(folder, name)) for name in ("plain", "history"))
         plain.config.write_text('history = "off"\n' + plain.config.read_text())
-        base_nanos, base_mib = measure(plain, options.addresses)
-        nanos, mib = measure(node, options.addresses)
+        for side in (plain, node):
+            set_policies(side, 1)
+        result = paired.compare(plain.running, node.running, partial(flood, options), (4,), 3)
+        print(f"a refusal takes {result} times the {result.baseline_nanos:.0f} ns without a history")
+        mib = peak_mib(options, node) - peak_mib(options, plain)
         disk = sum(file.stat().st_size for file in (node.folder / "n1/history").iterdir()) / 2**20
         with node.running():
             start = time.monotonic()
             found = json.loads(servers.get(f"{node.addresses['http']}/v1/usage?attr.customer=acme"))
             look_up_ms = (time.monotonic() - start) * 1000
-    if sum(span["count"] for span in found["refusal_history"]["refusals"]) != 2:
-        raise SystemExit(f"the customer's two refusals were not found: {found}")
-    print(f"a refusal takes {nanos / base_nanos:.2f} times the {base_nanos:.0f} ns without a history")
-    print(f"the history takes {mib - base_mib:.0f} MiB of memory and {disk:.1f} MiB of disk; a look-up {look_up_ms:.0f} ms")
+    if sum(span["count"] for span in found["refusal_history"]["refusals"]) != 2 * 16:
+        raise SystemExit(f"the customer's refusals were not found: {found}")
+    print(f"a full history takes {mib:.0f} MiB of memory and {disk:.0f} MiB of disk; a look-up takes {look_up_ms:.0f} ms")
 
 
 if __name__ == "__main__":
