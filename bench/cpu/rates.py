@@ -28,11 +28,11 @@ MAX_DEV_NODES = 5
 @contextmanager
 def nodes(binary: str, count: int, options: argparse.Namespace) -> Iterator[list[Server]]:
     if count <= MAX_DEV_NODES:
-        with servers.with_quota(binary, count, options.cpus, compare.policies()) as cluster:
+        with servers.with_quota(binary, count, options.cpus, compare.policies(options.limit)) as cluster:
             yield [compare.first_node({"nodes": [node]}, compare.check()) for node in cluster["nodes"]]
         return
     with fleet.empty_fleet(binary, options.cpus, "[persistence]\n") as large:
-        (large.folder / "policies.toml").write_text(compare.policies())
+        (large.folder / "policies.toml").write_text(compare.policies(options.limit))
         large.start(range(count))
         large.settle()
         yield [Server([it.process.pid], fleet.PORT, compare.check(), host=it.host) for it in large.members.values()]
@@ -118,6 +118,7 @@ def main() -> None:
     parser.add_argument("--earlier", help="path of an earlier binary, as the only baseline")
     parser.add_argument("--only", type=re.compile, default="", help="a pattern that selects servers")
     parser.add_argument("--rates", type=int, nargs="+", default=[0, 20, 200, 2000], help="checks per second")
+    parser.add_argument("--limit", type=int, default=compare.LIMIT, help="the nodes' limit for each address")
     parser.add_argument("--cpus", type=int, default=2, help="CPUs of each node")
     parser.add_argument("--nodes", type=int, nargs="+", default=[1, 3], help="the sizes to compare with --earlier")
     parser.add_argument("--rounds", type=int, default=3)

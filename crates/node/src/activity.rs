@@ -36,6 +36,8 @@ pub(crate) struct Activity {
     quiet_checks: AtomicI32,
     /// What `quiet_checks` began with.
     granted_checks: AtomicI32,
+    /// Without a standby, no change is urgent.
+    is_alone: AtomicBool,
     wake: Notify,
     /// Its receivers are notified only when it reaches zero.
     leaving_members: watch::Sender<usize>,
@@ -63,10 +65,15 @@ impl Activity {
     #[inline]
     pub(crate) fn mark_checked(&self, store: &Store) {
         if !self.has_counter_changed.load(Ordering::Relaxed)
-            && (store.has_urgent() || self.quiet_checks.fetch_sub(1, Ordering::AcqRel) <= 1)
+            && ((store.has_urgent() && !self.is_alone.load(Ordering::Relaxed))
+                || self.quiet_checks.fetch_sub(1, Ordering::AcqRel) <= 1)
         {
             self.mark_counter_changed();
         }
+    }
+
+    pub(crate) fn set_alone(&self, is_alone: bool) {
+        self.is_alone.store(is_alone, Ordering::Relaxed);
     }
 
     /// Promises that the task will run by its timer before a new change is due. This many checks can wait for that.

@@ -98,6 +98,7 @@ impl Schedule {
         next_send: Option<Nanos>,
     ) -> WakeWindow {
         self.has_peers = local.degradation.tokens.has_peers();
+        local.activity.set_alone(!self.has_peers);
         if self.is_busy(now) {
             local.activity.expect_timed_run(self.quiet_checks());
         }

@@ -377,10 +377,10 @@ fn decide_on_total(
     let at = total::clock(cell, store_clock);
     let decided = total::write(cell, rule, |state| {
         let verdict = counter::decide(rule, state, at, (cost, mode), permit);
-        let written = if counter::should_charge(verdict.outcome, cost, mode) {
-            Written::Charge(cost.units())
-        } else {
-            Written::Nothing
+        let written = match counter::should_charge(verdict.outcome, cost, mode) {
+            true if verdict.remaining == 0 => Written::LastCharge(cost.units()),
+            true => Written::Charge(cost.units()),
+            false => Written::Nothing,
         };
         (verdict, written)
     });

@@ -206,7 +206,7 @@ pub(super) fn mark_sent(cell: &mut [u64]) {
 
 pub(super) fn mark_unsent(cell: &mut [u64]) {
     match role(cell) {
-        Role::Total => total::set_unsent_units(cell, total::unsent_units(cell).max(1)),
+        Role::Total => total::mark_unsent(cell),
         Role::Remote | Role::Tombstone => set_flag(cell, UNSENT_FLAG),
     }
 }

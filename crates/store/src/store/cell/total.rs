@@ -101,6 +101,8 @@ pub(in crate::store) fn read(total: &[u64]) -> Option<CounterRef<'_>> {
 pub(in crate::store) enum Written {
     /// It charged this many units under the current rule, whose capacity the total then records.
     Charge(u64),
+    /// The same, and nothing remains.
+    LastCharge(u64),
     /// It adjusted this many units. An adjustment may carry an outdated rule, so the total keeps its capacity.
     Adjustment(u64),
     Nothing,
@@ -132,7 +134,7 @@ pub(in crate::store) fn write<T>(
     let units = match written {
         Written::Nothing => return Some((result, Urgency::None)),
         Written::Adjustment(units) => units,
-        Written::Charge(units) => {
+        Written::Charge(units) | Written::LastCharge(units) => {
             // The capacity can change during a counter's life.
             if capacity != rule.recorded_capacity() {
                 capacity = rule.recorded_capacity();
@@ -145,7 +147,10 @@ pub(in crate::store) fn write<T>(
     set_word(total, META, meta.wrapping_add(VERSION_INCREMENT));
 
     let unsent_before = unsent_units(total);
-    let unsent_after = unsent_before.saturating_add(units.max(1));
+    let mut unsent_after = unsent_before.saturating_add(units.max(1));
+    if !matches!(written, Written::Charge(_)) {
+        unsent_after = unsent_after.max(urgency::MIN_URGENT_UNITS);
+    }
     set_unsent_units(total, unsent_after);
     let urgency = Urgency::after_write(window(total), capacity, unsent_before, unsent_after);
     Some((result, urgency))
@@ -267,6 +272,10 @@ pub(super) fn unsent_units(total: &[u64]) -> u64 {
 pub(super) fn set_unsent_units(total: &mut [u64], units: u64) {
     let lead_bits = word(total, ROLE_WORD) & !UNSENT_MASK;
     set_word(total, ROLE_WORD, lead_bits | units.min(UNSENT_MASK));
+}
+
+pub(super) fn mark_unsent(total: &mut [u64]) {
+    set_unsent_units(total, unsent_units(total).max(urgency::MIN_URGENT_UNITS));
 }
 
 /// Whether the total has so many unsent units that it must be sent at once.

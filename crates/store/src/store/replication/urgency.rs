@@ -1,8 +1,10 @@
 //! Decides whether a changed counter is replicated, and how soon.
 //!
 //! A write makes a counter *due*: it is sent within [`SEND_AFTER`], in a batch with others. The counter becomes
-//! *urgent*, and is sent at once, when its unsent units reach 1/32 of its limit. A counter whose window is shorter than
-//! [`MIN_REPLICATED_WINDOW`] is not replicated. The `outbox` module queues the counters until they are sent.
+//! *urgent*, and is sent at once, when its unsent units reach 1/32 of its limit, and at least [`MIN_URGENT_UNITS`]. A
+//! counter whose window is shorter than [`MIN_REPLICATED_WINDOW`] is not replicated.
+//!
+//! The `outbox` module queues the counters until they are sent.
 
 use tollgate_limit::{Nanos, Window};
 
@@ -14,6 +16,9 @@ pub const MIN_REPLICATED_WINDOW: Nanos = Nanos::from_millis(2000);
 
 /// A counter is urgent when its unsent units reach its limit divided by this.
 const URGENT_DIVISOR: u64 = 32;
+/// One charge of a small limit can wait, or each would cost a wakeup and a packet. Any other change, and the charge that
+/// spends a key, leaves at least this many units unsent.
+pub(in crate::store) const MIN_URGENT_UNITS: u64 = 2;
 /// The most unsent units that a stored counter can record. The threshold for urgency is capped at this value, so that
 /// a counter with a huge limit can still reach it.
 pub(in crate::store) const MAX_UNSENT: u64 = (1 << 32) - 1;
@@ -58,7 +63,7 @@ impl Urgency {
 
 #[inline]
 pub(in crate::store) fn urgent_threshold(limit: u64) -> u64 {
-    (limit / URGENT_DIVISOR).clamp(1, MAX_UNSENT)
+    (limit / URGENT_DIVISOR).clamp(MIN_URGENT_UNITS, MAX_UNSENT)
 }
 
 /// Whether a counter is replicated, given its encoded window.
@@ -140,16 +145,27 @@ mod tests {
         assert!(store.has_urgent());
         assert_eq!(due(&store, then).len(), 1);
         assert!(!store.has_urgent());
-        // With a small limit every charge is urgent, and so is every refund.
-        let narrow = request(key(2), per_minute(10), 1);
-        let slice = store.decide(then, &narrow, Mode::Consume).charged_slice;
-        assert!(store.has_urgent());
-        assert_eq!(due(&store, then).len(), 1);
-        store.adjust(then, &narrow, refund_at(slice));
-        assert!(store.has_urgent());
+    }
+
+    #[test]
+    fn one_charge_of_a_small_limit_waits_unless_it_spends_the_key() {
+        let store = store_of(1);
+        let narrow = request(key(2), per_minute(4), 1);
+        let charge = || store.decide(NOW, &narrow, Mode::Consume).charged_slice;
+        let slice = charge();
+        assert!(!store.has_urgent() && due(&store, NOW).is_empty());
+        charge();
+        assert_eq!(due(&store, NOW).len(), 1, "the second is urgent");
+        store.adjust(NOW, &narrow, refund_at(slice));
         let standby = store_of(2);
-        merge_all(&standby, then, &due(&store, then));
-        assert_eq!(used_at(&standby, then, &narrow), 0);
+        merge_all(&standby, NOW, &due(&store, NOW));
+        assert_eq!(used_at(&standby, NOW, &narrow), 1, "so is a refund");
+        charge();
+        charge();
+        assert_eq!(due(&store, NOW).len(), 1);
+        charge();
+        merge_all(&standby, NOW, &due(&store, NOW));
+        assert_eq!(used_at(&standby, NOW, &narrow), 4, "so is the last unit");
     }
 
     #[test]
