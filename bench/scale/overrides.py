@@ -144,6 +144,20 @@ def import_list(options: argparse.Namespace, count: int) -> None:
     )
 
 
+def export_memory(options: argparse.Namespace) -> None:
+    """Compares the peak memory of an export with that of an earlier binary."""
+    with servers.with_quota(options.binary, 1, cpus=2) as cluster:
+        fill(options.binary, cluster, "11.0.0.0")
+        peaks = []
+        for binary in (options.binary, options.earlier):
+            command = ["/usr/bin/time", "-f", "%M", binary, "overrides", "export", f"--to={cluster['nodes'][0]['http']}"]
+            result = subprocess.run(command, capture_output=True, text=True, check=True)
+            if len(result.stdout.splitlines()) != servers.metric(cluster["nodes"][0]["http"], "tollgate_overrides_entries"):
+                raise SystemExit("the export is incomplete")
+            peaks.append(int(result.stderr.split()[-1]) / 1024)
+    print(f"an export takes {peaks[0]:.0f} MiB, {peaks[0] / peaks[1]:.2f} of the earlier binary's")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", help="path of the tollgate binary")
@@ -152,8 +166,11 @@ def main() -> None:
         choices=["reload", "import"],
         help="run this measurement instead of the join",
     )
+    parser.add_argument("--earlier", help="path of an earlier binary; compare the memory of an export instead")
     options = parser.parse_args()
-    if options.only == "reload":
+    if options.earlier:
+        export_memory(options)
+    elif options.only == "reload":
         reload_stall(options)
     elif options.only == "import":
         import_list(options, OVERRIDES // 10)

@@ -6,7 +6,7 @@ mod import;
 mod import_file;
 mod period;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value, json};
 use tollgate_api::{
     body::{LoadedLimitBody, OverrideBody, OverridesBody, PoliciesBody, ValueBody},
@@ -58,8 +58,8 @@ pub(super) async fn run(command: OverridesCommand) -> Result<Exit, Failure> {
             remove(body, &selection).await?;
         }
         OverridesCommand::Export(arguments) => {
-            let (_, overrides) = fetch_all(&Target::new(&arguments.connection)?).await?;
-            overrides.iter().try_for_each(output::json)?;
+            let print = |page: Vec<Value>| Ok(page.iter().try_for_each(output::json)?);
+            fetch_pages(&Target::new(&arguments.connection)?, print).await?;
         }
         OverridesCommand::Import(arguments) => import::run(&arguments).await?,
     }
@@ -84,10 +84,14 @@ async fn block(arguments: BlockArguments) -> Result<(), Failure> {
 }
 
 async fn list(arguments: &ListArguments) -> Result<(), Failure> {
-    let (bodies, overrides) = fetch_all(&Target::new(&arguments.connection)?).await?;
+    let target = Target::new(&arguments.connection)?;
     if arguments.json {
+        let mut overrides: Vec<Value> = fetch_all(&target).await?;
+        overrides.sort_by_key(|one| one["set_at_ms"].as_u64());
         return Ok(output::json(&Verbatim { overrides })?);
     }
+    let mut bodies: Vec<OverrideBody> = fetch_all(&target).await?;
+    bodies.sort_by_key(|one| one.set_at_ms);
     for one in &bodies {
         let id = replace_unprintable(&one.id);
         warnings(one).for_each(|it| output::note(format_args!("warning: {id}: {it}")));
@@ -252,19 +256,33 @@ fn warnings(one: &OverrideBody) -> impl Iterator<Item = String> {
         .map(|warning| replace_unprintable(warning))
 }
 
-/// All overrides, oldest first, both parsed and as the node wrote them.
-pub(super) async fn fetch_all(target: &Target) -> Result<(Vec<OverrideBody>, Vec<Value>), Failure> {
-    let (mut all, mut path) = (Vec::new(), PATH.to_owned());
+/// All overrides, in the order of their ids.
+pub(super) async fn fetch_all<T: DeserializeOwned>(target: &Target) -> Result<Vec<T>, Failure> {
+    let mut all = Vec::new();
+    let keep = |page| {
+        all.extend(page);
+        Ok(())
+    };
+    fetch_pages(target, keep).await?;
+    Ok(all)
+}
+
+async fn fetch_pages<T: DeserializeOwned>(
+    target: &Target,
+    mut visit: impl FnMut(Vec<T>) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    #[derive(Deserialize)]
+    struct Page<T> {
+        overrides: Vec<T>,
+        next: Option<String>,
+    }
+    let mut path = PATH.to_owned();
     loop {
-        let response = target.send(Call::read(&path)).await?;
-        let page: OverridesBody = parse(&response)?;
-        let verbatim: Verbatim = parse(&response)?;
-        all.extend(page.overrides.into_iter().zip(verbatim.overrides));
-        let Some(next) = page.next else { break };
+        let Page { overrides, next } = target.get(&path).await?;
+        visit(overrides)?;
+        let Some(next) = next else { return Ok(()) };
         path = format!("{PATH}?after={next}");
     }
-    all.sort_by_key(|(body, _)| body.set_at_ms);
-    Ok(all.into_iter().unzip())
 }
 
 fn table(overrides: &[OverrideBody]) -> Table {

@@ -3,7 +3,10 @@
 use std::{collections::BTreeSet, path::Path};
 
 use serde_json::json;
-use tollgate_api::{LimitChange, LimitOutline, body::PoliciesBody};
+use tollgate_api::{
+    LimitChange, LimitOutline,
+    body::{OverrideBody, PoliciesBody},
+};
 use tollgate_config::PolicyFile;
 use tollgate_limit::HashKey;
 use tollgate_logs::format::printable;
@@ -36,7 +39,8 @@ pub(in crate::command) async fn diff(arguments: PoliciesDiffArguments) -> Result
     let changes = LimitChange::between(&old, &new);
     let mut ended_overrides = Vec::new();
     if arguments.old.is_none() && !changes.is_empty() {
-        let (overrides, _) = fetch_all(&target).await?;
+        let mut overrides: Vec<OverrideBody> = fetch_all(&target).await?;
+        overrides.sort_by_key(|entry| entry.set_at_ms);
         let ended = overrides
             .into_iter()
             .filter(|entry| changes.iter().any(|change| change.may_end(entry)));
