@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum, builder::ArgPredicate};
+use jiff::{Timestamp, tz::TimeZone};
 use tollgate_limit::{DEFAULT_POLICY, NodeId};
+use tollgate_node::TokioClock;
 
 use super::{ConnectionArguments, details, pair, parse_duration};
 
@@ -23,8 +25,8 @@ pub(crate) enum KeysCommand {
 pub(crate) struct KeysShowArguments {
     #[command(flatten)]
     pub(crate) key: KeyArguments,
-    /// List all refusals of this period, such as 2d, instead of the last 20 rows
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "domain")]
+    /// List the refusals of this period, such as 2d, or since a date or time in UTC, instead of the last 20 rows
+    #[arg(long, value_name = "WHEN", value_parser = age, conflicts_with = "domain")]
     pub(crate) since: Option<Duration>,
     /// Print the node's JSON instead of a table
     #[arg(long)]
@@ -78,6 +80,19 @@ pub(crate) struct KeyArguments {
     pub(crate) attributes: Vec<(String, String)>,
     #[command(flatten)]
     pub(crate) connection: ConnectionArguments,
+}
+
+/// Parses a duration, or a past date or time into the duration since then.
+fn age(text: &str) -> Result<Duration, String> {
+    let time = text
+        .parse::<Timestamp>()
+        .or_else(|_no_offset| TimeZone::UTC.to_timestamp(text.parse()?));
+    let Ok(time) = time else {
+        return parse_duration(text).map_err(|cause| format!("{cause}; a date is like 2027-01-08"));
+    };
+    let seconds = TokioClock::system_unix_seconds().cast_signed() - time.as_second();
+    let seconds = u64::try_from(seconds).map_err(|_negative| "this time is in the future")?;
+    Ok(Duration::from_secs(seconds + 1))
 }
 
 /// Parses `name=value`, or a bare value, which gets the empty name.

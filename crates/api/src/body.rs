@@ -16,7 +16,7 @@ pub use crate::operator::{
     },
     overrides::{OverrideBody, OverridesBody, Unlimited, ValueBody},
     policies::{LoadedLimitBody, LoadedTierBody, PoliciesBody, RuleBody},
-    refusals::{GapBody, RefusalHistoryBody, RefusalSpanBody, RefusalsBody},
+    refusals::{ErasedBody, GapBody, RefusalHistoryBody, RefusalSpanBody, RefusalsBody},
     usage::{
         CounterUsageBody, LimitUsageBody, SkippedLimitBody, TenantUsageBody, TierUsageBody,
         TierViewBody, UsageBody,

@@ -109,12 +109,8 @@ pub trait Operator: Send + Sync + 'static {
     /// Looks a customer up in the history of every member.
     fn cluster_history(&self, query: HistoryQuery) -> BoxFuture<'_, ClusterHistory>;
 
-    /// Has every member remove what has one of these attributes from its history. Returns the members that did not
-    /// respond, each with the reason.
-    fn erase_history(
-        &self,
-        values: Vec<(String, String)>,
-    ) -> BoxFuture<'_, BTreeMap<String, String>>;
+    /// Has every member remove what has one of these attributes from its history, and waits until that is saved.
+    fn erase_history(&self, values: Vec<(String, String)>) -> BoxFuture<'_, ClusterErasure>;
 
     /// Passes a poll of `tollgate usage` to a member. Returns its JSON, or why that is missing.
     fn member_usage(&self, member: NodeId, poll: String) -> BoxFuture<'_, Result<String, String>>;
@@ -227,6 +223,14 @@ pub struct ClusterHistory {
     /// By member.
     pub replies: BTreeMap<String, HistoryReply>,
     /// The other members, each with the reason.
+    pub missing: BTreeMap<String, String>,
+}
+
+/// The result of erasing a customer from the members' histories.
+#[derive(Debug, Default)]
+pub struct ClusterErasure {
+    pub removed: u64,
+    /// The members that may still have the customer, each with the reason.
     pub missing: BTreeMap<String, String>,
 }
 

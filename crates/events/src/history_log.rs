@@ -80,7 +80,7 @@ impl HistoryLog {
             || self.needs_snapshot
             || self.bytes_since_snapshot > SNAPSHOT_AFTER_BYTES;
         let result = match is_obsolete {
-            true => self.snapshot(unix_ms),
+            true => Arc::clone(&self.history).replace_records(|| self.snapshot(unix_ms)),
             false => self.write(unix_ms, Save::Due),
         };
         self.needs_snapshot = result.is_err();

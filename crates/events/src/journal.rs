@@ -206,6 +206,15 @@ impl Recovered {
         Ok(intact.map_or_else(read, Ok)?.0)
     }
 
+    /// Extends the last interval, if it is open, to a time up to which the journal is known to be complete.
+    #[cfg(feature = "usage")]
+    pub(crate) fn extend_to(&mut self, until: u64) {
+        let batches = self.batches.values_mut();
+        if let Some(open) = batches.rev().find(|batch| batch.checkpoint.is_none()) {
+            open.head.until = open.head.until.max(until);
+        }
+    }
+
     /// Returns whether the block is valid.
     fn add_encoded(&mut self, bytes: &[u8]) -> bool {
         serde_json::from_slice(bytes)

@@ -114,6 +114,8 @@ pub struct Events {
     undelivered: AtomicU64,
     /// When the open interval began, in Unix milliseconds.
     interval_start: AtomicU64,
+    /// The journal has all usage before this time, although an idle node does not write the time there.
+    saved_until: Arc<AtomicU64>,
     pending_corrections: AtomicI64,
     /// Wakes the recorder.
     has_work: Notify,
@@ -145,6 +147,7 @@ impl Events {
             unchecked: AtomicU64::new(0),
             unmetered: AtomicU64::new(0),
             undelivered: AtomicU64::new(0),
+            saved_until: Arc::default(),
             pending_corrections: AtomicI64::new(0),
             has_work: Notify::new(),
         }

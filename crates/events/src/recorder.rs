@@ -127,6 +127,9 @@ impl Recorder {
         } = &*self.events;
         let open = (self.phase == Phase::Metering).then_some(&self.open);
         let saved = self.journal.save(&self.unsaved, open, meter, process.boot);
+        if saved.is_ok() {
+            (self.events.saved_until).store(self.open.until, Ordering::Release);
+        }
         status.record_attempt("save usage in data_dir", saved.err());
         for batch in self.unsaved.drain(..) {
             for outbox in outboxes

@@ -196,13 +196,17 @@ impl Sinks {
 
     /// Where the usage goes.
     #[cfg(feature = "usage")]
-    pub fn usage_source(&self) -> crate::usage::reporter::Source {
+    pub fn usage_source(&self, events: &Events) -> crate::usage::reporter::Source {
         let file = self.file.as_ref().and_then(|(_, sink)| match sink {
             FileSink::Stdout => None,
             FileSink::Disk { file, .. } => Some(file.path().to_owned()),
         });
         let data_dir = self.data_dir.clone();
-        crate::usage::reporter::Source { data_dir, file }
+        crate::usage::reporter::Source {
+            data_dir,
+            file,
+            saved_until: Arc::clone(&events.saved_until),
+        }
     }
 
     pub fn outboxes(&self) -> Vec<Arc<Outbox>> {

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tollgate_limit::{
     Attributes, Enforcement, KeyAttributes, LimitCheck, Nanos, Outcome, RefusalCause,
 };
-use tollgate_wire::peer::history::{Coverage, HistoryQuery, HistoryReply, Membership};
+use tollgate_wire::peer::history::{Coverage, Erasure, HistoryQuery, HistoryReply, Membership};
 
 use self::{
     bans::Ban,
@@ -55,6 +55,9 @@ struct State {
     needs_snapshot: bool,
     /// Whether the restored records lack the last one of their process.
     has_crashed: bool,
+    erasures: u64,
+    /// How many of those have reached the disk; `None` if the history is only in memory.
+    saved_erasures: Option<u64>,
     expired_hour: u64,
     refusals_saved_ms: u64,
 }
@@ -202,19 +205,34 @@ impl History {
     }
 
     /// Removes everything that has one of these values.
-    pub fn erase(&self, values: &[(String, String)]) {
-        let is_erased = |name: &str, value: &str| {
-            let mut same_name = values.iter().filter(|(erased, _)| erased == name);
-            same_name.any(|(_, erased)| stored_text(erased) == stored_text(value))
-        };
-        self.refusals.lock().erase(&is_erased);
-        let is_kept =
-            |pairs: &[(String, String)]| pairs.iter().all(|(name, value)| !is_erased(name, value));
-        self.events.lock().retain(|it| is_kept(&it.attributes));
-        for bans in [&self.bans, &self.shadow_bans] {
-            bans.retain(|ban| is_kept(&ban.attributes));
+    pub fn erase(&self, values: &[(String, String)]) -> Erasure {
+        let removed = std::cell::Cell::new(0);
+        if !values.is_empty() {
+            let is_erased = |name: &str, value: &str| {
+                let mut same_name = values.iter().filter(|(erased, _)| erased == name);
+                same_name.any(|(_, erased)| stored_text(erased) == stored_text(value))
+            };
+            removed.set(self.refusals.lock().erase(&is_erased));
+            let is_kept = |pairs: &[(String, String)]| {
+                let is_kept = pairs.iter().all(|(name, value)| !is_erased(name, value));
+                removed.update(|count| count + usize::from(!is_kept));
+                is_kept
+            };
+            self.events.lock().retain(|it| is_kept(&it.attributes));
+            for bans in [&self.bans, &self.shadow_bans] {
+                bans.retain(|ban| is_kept(&ban.attributes));
+            }
         }
-        self.state.lock().needs_snapshot = true;
+        let mut state = self.state.lock();
+        // Even if memory had nothing, the records may have what was displaced from it.
+        state.erasures += u64::from(!values.is_empty());
+        state.needs_snapshot |= !values.is_empty();
+        Erasure {
+            removed: removed.get() as u64,
+            is_saved: state
+                .saved_erasures
+                .is_none_or(|saved| saved == state.erasures),
+        }
     }
 
     /// Removes what is too old, once an hour.
@@ -255,6 +273,14 @@ impl History {
     /// Whether the saved records have something that was removed since. Only one call returns `true`.
     pub fn take_removals(&self) -> bool {
         mem::take(&mut self.state.lock().needs_snapshot) | self.refusals.lock().take_removals()
+    }
+
+    /// Runs `snapshot`, which must replace all saved records. The erasures so far then count as saved.
+    pub fn replace_records<E>(&self, snapshot: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
+        let erasures = self.state.lock().erasures;
+        snapshot()?;
+        self.state.lock().saved_erasures = Some(erasures);
+        Ok(())
     }
 
     /// Passes records to `write`, and holds no lock meanwhile. After an error, only a snapshot is complete.
@@ -314,6 +340,7 @@ impl History {
     /// Notes what the restored records lack.
     pub fn finish_restore(&self, unix_ms: u64, is_intact: bool) {
         let mut state = self.state.lock();
+        state.saved_erasures = Some(0);
         if !is_intact {
             state.coverage.dropped_until_ms = unix_ms;
         } else if state.has_crashed {

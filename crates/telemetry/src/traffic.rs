@@ -294,10 +294,7 @@ impl Traffic {
             Query::Aliases(aliases) => {
                 QueryReply::Aliases(self.hot.resolve(aliases, &self.history))
             }
-            Query::Erase(values) => {
-                self.history.erase(values);
-                QueryReply::Erase(())
-            }
+            Query::Erase(values) => QueryReply::Erase(self.history.erase(values)),
             Query::Usage(poll) => {
                 QueryReply::Usage(json(&self.usage, poll).unwrap_or_else(|| "null".to_owned()))
             }

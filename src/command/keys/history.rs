@@ -1,13 +1,16 @@
 //! Prints a customer's refusals for `keys show`, and erases them for `keys erase`.
 
 use http::Method;
-use tollgate_api::body::{RefusalHistoryBody, RefusalSpanBody};
+use tollgate_api::body::{ErasedBody, RefusalHistoryBody, RefusalSpanBody};
 use tollgate_limit::Nanos;
 use tollgate_logs::format::{Table, format_time, grouped, printable};
 
 use crate::{
     arguments::KeysEraseArguments,
-    command::{Exit, Failure, operator::Target},
+    command::{
+        Exit, Failure,
+        operator::{Target, parse},
+    },
     http_client::Call,
     output,
 };
@@ -29,6 +32,11 @@ pub(super) fn show(history: &RefusalHistoryBody, max_rows: usize) -> Result<(), 
     } else {
         output::line(format_args!("\nrefusals since {since}:\n{}", table(shown)))?;
     }
+    if shown.iter().any(|span| !span.varying.is_empty()) {
+        output::note(
+            "a row with (various) sums several keys; a further attribute or a shorter --since may tell them apart",
+        );
+    }
     if !hidden.is_empty() {
         let count = grouped(hidden.iter().map(|span| span.count).sum());
         output::note(format_args!(
@@ -37,11 +45,13 @@ pub(super) fn show(history: &RefusalHistoryBody, max_rows: usize) -> Result<(), 
     }
     for gap in &history.gaps {
         let [from, to] = [gap.from_ms, gap.to_ms].map(time);
-        let when = match from == to {
-            true => format!("before {to}"),
-            false => format!("from {from} to {to}"),
+        let warning = match gap.from_ms == gap.to_ms {
+            true => format!("warning: {}", gap.cause),
+            false => format!(
+                "warning: refusals from {from} to {to} may be missing: {}",
+                gap.cause
+            ),
         };
-        let warning = format!("warning: refusals {when} may be missing: {}", gap.cause);
         output::note(printable(&warning));
     }
     for (member, reason) in &history.missing {
@@ -56,7 +66,8 @@ fn table(spans: &[RefusalSpanBody]) -> Table {
     table.row(["from", "last", "checks", "limit", "reason", "key"]);
     for span in spans {
         let pairs = span.attributes.iter();
-        let key = Vec::from_iter(pairs.map(|(name, value)| format!("{name}={value}")));
+        let mut key = Vec::from_iter(pairs.map(|(name, value)| format!("{name}={value}")));
+        key.extend(span.varying.iter().map(|name| format!("{name}=(various)")));
         table.row([
             time(span.from_ms),
             time(span.last_at_ms),
@@ -83,7 +94,16 @@ pub(in crate::command) async fn erase(arguments: KeysEraseArguments) -> Result<E
         method: Method::DELETE,
         ..Call::read(&path)
     };
-    Target::new(&arguments.connection)?.send(call).await?;
-    output::line("erased from the history of every member that is running")?;
+    let response = Target::new(&arguments.connection)?.send(call).await?;
+    let ErasedBody { removed } = parse(&response)?;
+    output::line(format_args!(
+        "entries erased from the running members: {}",
+        grouped(removed)
+    ))?;
+    if removed == 0 {
+        output::note(
+            "warning: the history had nothing with this value; check the attribute's name, and the spelling and case",
+        );
+    }
     Ok(Exit::Done)
 }

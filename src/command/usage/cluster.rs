@@ -50,8 +50,12 @@ pub(super) async fn add_members(
     target: &Target,
     query: &Query,
 ) -> Result<Vec<Missing>, Failure> {
-    let cluster: ClusterBody = target.get("/v1/cluster").await?;
-    let members = Vec::from_iter(cluster.members.into_iter().map(|member| Member {
+    let mut cluster = target.get::<ClusterBody>("/v1/cluster").await;
+    if let Err(Failure::Runtime(message)) = &mut cluster {
+        // This command has another name for the flag.
+        *message = message.replace("--to", "--node");
+    }
+    let members = Vec::from_iter(cluster?.members.into_iter().map(|member| Member {
         target,
         query,
         id: member.id,

@@ -171,17 +171,25 @@ pub(crate) fn assert_ticket_is_answered(before_restart: impl FnOnce(&mut Dev)) {
         history(&dev, "attr.customer=acme&since=1ms")["refusals"],
         json!([])
     );
+    assert_commands_answer_without_secrets(&mut dev);
+}
 
+fn assert_commands_answer_without_secrets(dev: &mut Dev) {
     let mut printed = String::new();
     for key in ["customer=acme", "acme", &format!("api_key={API_KEY}")] {
-        printed += &run(&dev, &format!("keys show {key} --since 2d"), "ip=192.0.2.1");
+        printed += &run(dev, &format!("keys show {key} --since 2d"), "ip=192.0.2.1");
     }
     assert!(
         printed.contains("api/address") && !printed.contains("spelling"),
         "{printed}"
     );
-    printed += &run(&dev, "bans", "customer=acme is banned by login/guesses");
-    printed += &run(&dev, "events", "set override customer=acme: none -> block");
+    run(
+        dev,
+        "keys show acme --since 2020-01-01",
+        "api/rate  limit_exceeded",
+    );
+    printed += &run(dev, "bans", "customer=acme is banned by login/guesses");
+    printed += &run(dev, "events", "set override customer=acme: none -> block");
     (0..3).for_each(|number| _ = dev.stop(number));
     for secret in [API_KEY, PASSWORD] {
         assert!(
@@ -210,7 +218,7 @@ fn the_answer_names_a_member_that_crashed_left_or_lost_its_history() {
         has_text(&dev.folder.join("n1/history"), "n2").then_some(())
     });
     restart_with(&mut dev, "");
-    until_gap(&dev, "n1 started after a crash");
+    until_gap(&dev, "n1 lost up to 5 s of refusals in a crash");
     dev.stop(1);
     until_gap(&dev, "n2 left the cluster");
     run(&dev, "keys show customer=acme", "may be missing: n2 left");
@@ -275,14 +283,17 @@ fn a_scoped_token_sees_only_its_refusals_and_only_an_operator_erases() {
     until("both have saved", WITHIN, || {
         is_saved("acme").all(|it| it).then_some(())
     });
-    run(&dev, "keys erase customer=acme", "erased");
+    run(
+        &dev,
+        "keys erase custmer=acme",
+        "had nothing with this value",
+    );
+    assert!(!run(&dev, "keys erase customer=acme", "erased").contains("nothing"));
+    assert!(!is_saved("acme").any(|it| it) && is_saved("globex").all(|it| it));
     assert_eq!(history(&dev, "attr.customer=acme")["refusals"], json!([]));
     for command in ["bans", "events", "keys show ip=192.0.2.1"] {
         assert!(!run(&dev, command, "globex").contains("acme"), "{command}");
     }
-    until("the files lose the name", WITHIN, || {
-        (!is_saved("acme").any(|it| it) && is_saved("globex").all(|it| it)).then_some(())
-    });
 }
 
 #[test]

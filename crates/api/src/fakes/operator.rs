@@ -33,9 +33,9 @@ use super::{
     traffic::{snapshot, snapshot_with_period},
 };
 use crate::operator::{
-    ClusterEvents, ClusterHistory, ClusterView, ClusterWarnings, CounterError, CounterQuery,
-    CounterView, IdentifiedCounter, MemberTraffic, Metrics, Operator, Readiness, ReloadMetrics,
-    Switches, TenantSnapshots, TrafficView,
+    ClusterErasure, ClusterEvents, ClusterHistory, ClusterView, ClusterWarnings, CounterError,
+    CounterQuery, CounterView, IdentifiedCounter, MemberTraffic, Metrics, Operator, Readiness,
+    ReloadMetrics, Switches, TenantSnapshots, TrafficView,
 };
 use crate::tap::{TapQuery, TappedChecks};
 
@@ -241,11 +241,8 @@ impl Operator for FakeOperator {
         Box::pin(async { ClusterHistory::default() })
     }
 
-    fn erase_history(
-        &self,
-        _values: Vec<(String, String)>,
-    ) -> BoxFuture<'_, BTreeMap<String, String>> {
-        Box::pin(async { BTreeMap::new() })
+    fn erase_history(&self, _values: Vec<(String, String)>) -> BoxFuture<'_, ClusterErasure> {
+        Box::pin(async { ClusterErasure::default() })
     }
 
     fn member_usage(

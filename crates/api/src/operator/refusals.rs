@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use tollgate_limit::{KeyHash, Policies};
+use tollgate_limit::{KeyHash, Nanos, Policies, text::format_time};
 use tollgate_wire::peer::history::{
     Coverage, HistoryReply, KeyRefusals, MINUTE_MS, Membership, RefusalSpan,
 };
@@ -56,6 +56,8 @@ pub struct RefusalSpanBody {
     pub reason: String,
     /// The key attributes that all of the checks had, with credentials masked.
     pub attributes: BTreeMap<String, String>,
+    /// The other key attributes, for which the checks had several values, or the history kept none.
+    pub varying: Vec<String>,
     pub count: u64,
     /// The start of the first one's minute.
     pub from_ms: u64,
@@ -65,10 +67,19 @@ pub struct RefusalSpanBody {
 #[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(as = HistoryGap)]
 pub struct GapBody {
+    /// Equal to `to_ms` for crashes, whose own times are unknown.
     pub from_ms: u64,
     pub to_ms: u64,
     /// For people. The wording may change.
     pub cause: String,
+}
+
+/// The result of `DELETE /v1/history`.
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
+#[schema(as = Erased)]
+pub struct ErasedBody {
+    /// The entries that had the value, on all members.
+    pub removed: u64,
 }
 
 impl RefusalsBody {
@@ -131,12 +142,17 @@ impl RefusalSpanBody {
     /// A policy may have begun to mask an attribute since the refusals.
     fn new(span: RefusalSpan, policies: &Policies) -> Self {
         let keys = policies.policy(&span.policy).map(|it| it.key_attributes());
-        let attributes = span.attributes.into_iter().filter_map(|(name, value)| {
+        let (varying, common): (Vec<_>, Vec<_>) = span
+            .attributes
+            .into_iter()
+            .partition(|(_, value)| value.is_empty());
+        let attributes = common.into_iter().filter_map(|(name, value)| {
             let shown = keys?.display(&name, &value);
             Some((name, shown))
         });
         Self {
             attributes: attributes.collect(),
+            varying: varying.into_iter().map(|(name, _)| name).collect(),
             policy: span.policy,
             limit: span.limit,
             reason: span.reason,
@@ -185,9 +201,18 @@ fn member_gaps(history: &ClusterHistory, since_ms: u64) -> Vec<GapBody> {
             let cause = format!("{name} has no history of that time");
             add(joined_ms, started_ms.max(dropped_until_ms), cause);
         }
-        for time in &coverage.crashes_ms {
-            let cause = format!("{name} started after a crash, which lost its last 5 s or so");
-            add(*time, *time, cause);
+        let crashes = coverage.crashes_ms.iter().filter(|time| **time >= since_ms);
+        if let Some(last_ms) = crashes.clone().max() {
+            let last = format_time(Nanos::from_millis(last_ms - last_ms % 1_000));
+            let cause = match crashes.count() {
+                1 => format!(
+                    "{name} lost up to 5 s of refusals in a crash, and started again at {last}"
+                ),
+                count => format!(
+                    "{name} lost up to 5 s of refusals in each of {count} crashes, and last started at {last}"
+                ),
+            };
+            add(*last_ms, *last_ms, cause);
         }
     }
     let is_member = |name| history.replies.contains_key(name) || history.missing.contains_key(name);

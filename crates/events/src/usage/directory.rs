@@ -26,20 +26,22 @@ pub fn journal_events(
         true => State::Running,
         false => State::Crashed,
     };
-    unwritten_events(data_dir, state, now)
+    unwritten_events(data_dir, state, 0, now)
 }
 
-/// As [`journal_events`], for a node that is in this state.
+/// As [`journal_events`], for a node that is in this state, and has saved all usage before `saved_until`.
 pub(super) fn unwritten_events(
     data_dir: &Path,
     state: State,
+    saved_until: u64,
     now: u64,
 ) -> io::Result<impl Iterator<Item = String> + use<>> {
     let folder = data_dir.join(JOURNAL_FOLDER);
-    let saved = match folder.is_dir() {
+    let mut saved = match folder.is_dir() {
         true => Recovered::inspect(&folder).map_err(io::Error::other)?,
         false => Recovered::default(),
     };
+    saved.extend_to(saved_until);
     let batches = saved.into_batches(&Meter::new(), state, now);
     Ok(batches.into_iter().flat_map(|batch| {
         let mut position = 0;

@@ -572,23 +572,7 @@ impl Ledger {
         let boundaries = bounds.chain(query.from).chain(query.to);
         let boundaries = boundaries.filter(|time| (range.start..=range.end).contains(time));
         warnings.extend(self.totals.completeness.clock_steps(&boundaries.collect()));
-        if let Some((beginning, from)) = beginning.zip(query.from)
-            && range.start < beginning
-            && self.totals.unnumbered == 0
-            && !self
-                .metering_began
-                .as_ref()
-                .is_some_and(|time| time.contains(&beginning))
-        {
-            let start = match from < beginning {
-                true => "--from".to_owned(),
-                false => format!("the period that starts at {}", show_time(range.start)),
-            };
-            warnings.push(format!(
-                "the records begin at {}, after {start}; if nothing was metered earlier, pass that time to --metering-began",
-                show_time(beginning)
-            ));
-        }
+        warnings.extend(beginning.and_then(|time| self.late_beginning(time, range.start)));
         let mut unfinished = None;
         let mut whole = range.start..i64::MIN;
         if let Some((until, node)) = &horizon {
@@ -616,6 +600,24 @@ impl Ledger {
             notes: [crashes, notes].concat(),
             unfinished,
         }
+    }
+
+    /// A warning if the records begin after the `start` of the time that the sums depend on.
+    fn late_beginning(&self, beginning: i64, start: i64) -> Option<String> {
+        let from = self.query.from?;
+        let began = self.metering_began.as_ref();
+        let is_expected = began.is_some_and(|time| time.contains(&beginning));
+        if start >= beginning || self.totals.unnumbered > 0 || is_expected {
+            return None;
+        }
+        let start = match from < beginning {
+            true => "--from".to_owned(),
+            false => format!("the period that starts at {}", show_time(start)),
+        };
+        Some(format!(
+            "the records begin at {}, after {start}; if nothing was metered earlier, pass that time to --metering-began",
+            show_time(beginning)
+        ))
     }
 
     /// An edited window gives a key a second hash. Its row sums both, and shows the lower one.

@@ -7,7 +7,10 @@ use std::{
     collections::{BTreeSet, VecDeque},
     fmt, io, mem,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     thread,
     time::Duration,
 };
@@ -50,6 +53,8 @@ pub struct Source {
     pub data_dir: PathBuf,
     /// `None` if usage goes only to standard output or the webhook.
     pub file: Option<PathBuf>,
+    /// The journal has all usage before this Unix millisecond.
+    pub saved_until: Arc<AtomicU64>,
 }
 
 #[derive(Debug)]
@@ -127,7 +132,12 @@ impl Reporter {
     }
 
     fn start(&self, now: Nanos, poll: Poll) -> io::Result<Arc<Job>> {
-        let Source { data_dir, file } = self.source.clone();
+        let Source {
+            data_dir,
+            file,
+            saved_until,
+        } = self.source.clone();
+        let saved_until = saved_until.load(Ordering::Acquire);
         let file = file.ok_or_else(|| {
             io::Error::other(
                 "sends its usage to a webhook or standard output, and has no event file; sum the \
@@ -155,7 +165,7 @@ impl Reporter {
         ledger.totals.completeness.add_runs(poll.known);
         let builder = thread::Builder::new().name("usage-report".to_owned());
         builder.spawn(move || {
-            let result = worker.run(ledger, &data_dir, &file);
+            let result = worker.run(ledger, &data_dir, &file, saved_until);
             let mut state = worker.job.state.lock();
             if result.is_err() {
                 state.pages.clear();
@@ -203,9 +213,16 @@ impl JobState {
 }
 
 impl Worker {
-    fn run(&mut self, mut ledger: Ledger, data_dir: &Path, file: &Path) -> io::Result<()> {
+    fn run(
+        &mut self,
+        mut ledger: Ledger,
+        data_dir: &Path,
+        file: &Path,
+        saved_until: u64,
+    ) -> io::Result<()> {
         let unix_ms = self.clock.unix_millis(self.clock.now());
-        let unwritten = directory::unwritten_events(data_dir, State::Running, unix_ms)?;
+        let unwritten =
+            directory::unwritten_events(data_dir, State::Running, saved_until, unix_ms)?;
         // A file may be rotated or compressed meanwhile. It then has a new name, and its records are repeats.
         let mut read = BTreeSet::new();
         let mut read_bytes = 0;

@@ -15,7 +15,7 @@ use tollgate_wire::{
     peer::{
         Hello, Query, QueryReply, Request, TrafficSnapshot,
         health::{ClosedKey, KeyLabel, ListedBan},
-        history::{HistoryQuery, HistoryReply},
+        history::{Erasure, HistoryQuery, HistoryReply},
         sharing::TenantSnapshot,
     },
 };
@@ -91,7 +91,7 @@ impl Node {
     }
 
     /// Has each member remove everything with one of these attributes from its history. Returns within 4 s.
-    pub async fn erase_history(&self, values: Vec<(String, String)>) -> Replies<()> {
+    pub async fn erase_history(&self, values: Vec<(String, String)>) -> Replies<Erasure> {
         self.query_all(&Query::Erase(values), content_of!(Erase))
             .await
     }

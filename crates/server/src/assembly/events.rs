@@ -54,7 +54,10 @@ pub(super) fn start(sinks: Sinks, node: &Node, service: &Service) -> io::Result<
     let events = Arc::new(Events::new(process, clock.clone(), outboxes, history));
     let cpu_limit = Arc::clone(&service.cpu_limit);
     let millicores = Box::new(move || cpu_limit.millicores());
-    let (source, max_bytes) = (sinks.events.usage_source(), node.config().max_memory_bytes);
+    let (source, max_bytes) = (
+        sinks.events.usage_source(&events),
+        node.config().max_memory_bytes,
+    );
     let reporter = Reporter::new(source, max_bytes, clock.clone(), millicores);
     service.enable_events(&events, Box::new(move |poll| reporter.respond(poll)));
     Writer::start(events, sinks.events, sinks.history, node.essential_tasks())

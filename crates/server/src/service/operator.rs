@@ -3,14 +3,16 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering},
+    time::Duration,
 };
 
 use futures_util::future::BoxFuture;
 use serde_json::Value;
+use tokio::time::{sleep, timeout};
 use tollgate_api::{
-    ClusterEvents, ClusterHistory, ClusterView, ClusterWarnings, CounterError, CounterQuery,
-    CounterView, IdentifiedCounter, MemberTraffic, Metrics, Operator, Readiness, Switches,
-    TapQuery, TappedChecks, TenantSnapshots, TrafficView,
+    ClusterErasure, ClusterEvents, ClusterHistory, ClusterView, ClusterWarnings, CounterError,
+    CounterQuery, CounterView, IdentifiedCounter, MemberTraffic, Metrics, Operator, Readiness,
+    Switches, TapQuery, TappedChecks, TenantSnapshots, TrafficView,
 };
 use tollgate_cluster::{ForgetError, Switch, snapshot::PersistenceSnapshot};
 use tollgate_limit::{
@@ -192,17 +194,8 @@ impl Operator for Service {
         })
     }
 
-    fn erase_history(
-        &self,
-        values: Vec<(String, String)>,
-    ) -> BoxFuture<'_, BTreeMap<String, String>> {
-        Box::pin(async move {
-            let replies = self.node.erase_history(values).await.into_iter();
-            let failed = replies.filter_map(|(member, reply)| Some((member, reply.err()?)));
-            failed
-                .map(|(member, error)| (member.to_string(), error.to_string()))
-                .collect()
-        })
+    fn erase_history(&self, values: Vec<(String, String)>) -> BoxFuture<'_, ClusterErasure> {
+        Box::pin(erase_history(&self.node, values))
     }
 
     fn member_usage(&self, member: NodeId, poll: String) -> BoxFuture<'_, Result<String, String>> {
@@ -314,6 +307,40 @@ impl Operator for Service {
             .index()
             .has_attributes(value, given)
     }
+}
+
+/// A crash must not bring the customer back, so this waits for the members' files.
+async fn erase_history(node: &Node, values: Vec<(String, String)>) -> ClusterErasure {
+    const POLL_INTERVAL: Duration = Duration::from_millis(100);
+    const PATIENCE: Duration = Duration::from_secs(4);
+    let (mut result, mut unsaved) = (ClusterErasure::default(), BTreeSet::new());
+    for (member, reply) in node.erase_history(values).await {
+        match reply {
+            Ok(erasure) => {
+                result.removed += erasure.removed;
+                unsaved.extend((!erasure.is_saved).then(|| member.to_string()));
+            }
+            Err(error) => drop(result.missing.insert(member.to_string(), error.to_string())),
+        }
+    }
+    let saved = timeout(PATIENCE, async {
+        while !unsaved.is_empty() {
+            sleep(POLL_INTERVAL).await;
+            for (member, reply) in node.erase_history(Vec::new()).await {
+                if reply.is_ok_and(|erasure| erasure.is_saved) {
+                    unsaved.remove(member.as_str());
+                }
+            }
+        }
+    });
+    if saved.await.is_err() {
+        let cause = "it has not rewritten its files within 4 s";
+        let members = unsaved.into_iter();
+        result
+            .missing
+            .extend(members.map(|member| (member, cause.to_owned())));
+    }
+    result
 }
 
 /// The limit that a query names.

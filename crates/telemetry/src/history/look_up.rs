@@ -11,12 +11,12 @@ use tollgate_wire::peer::history::{
 };
 
 use super::{
-    block::{Block, Counters, HOUR_MS, Head, Row, stored_text},
+    block::{Block, Column, Counters, HOUR_MS, Head, Row, stored_text},
     refusals::Refusals,
 };
 
-/// The most rows of a block that are listed with their own values. The rest are summed.
-const MAX_LISTED_ROWS: usize = 8;
+/// Beyond this many spans, the rows of a block are summed at once, because a reply could not keep them apart.
+const MAX_SEPARATE_SPANS: usize = 2 * RefusalSpan::MAX;
 const MAX_UNNAMED_SPANS: usize = 20;
 
 pub(super) type ByCounter = BTreeMap<u64, KeyRefusals>;
@@ -34,7 +34,7 @@ enum Fit {
 
 /// The refusals of some rows of one block, by minute.
 struct Minutes {
-    /// The values that all the rows have.
+    /// As in a span.
     attributes: Option<Vec<(String, String)>>,
     sums: [KeyRefusals; 60],
 }
@@ -64,13 +64,12 @@ fn list_block(block: &Block, since_ms: u64, filters: &[HistoryFilter], reply: &m
     if wanted.is_empty() {
         return;
     }
-    let (mut listed, mut rest, mut unnamed) = (0, Minutes::new(), Minutes::new());
+    let (mut rest, mut unnamed) = (Minutes::new(), Minutes::new());
     // The values of other customers' rows are not part of the result.
     unnamed.attributes = Some(Vec::new());
     for row in &block.rows {
         match wanted.iter().map(|it| it.fit(head, row)).max() {
-            Some(Fit::Yes) if listed < MAX_LISTED_ROWS => {
-                listed += 1;
+            Some(Fit::Yes) if reply.refusals.len() < MAX_SEPARATE_SPANS => {
                 let mut own = Minutes::new();
                 own.add(head, row);
                 own.add_spans(head, since_ms, &mut reply.refusals);
@@ -145,13 +144,18 @@ impl Minutes {
 
     fn add(&mut self, head: &Head, row: &Row) {
         let values = || {
-            let values = head.values_of(row);
-            values.filter_map(|(column, text)| Some((column.name.as_str(), text?)))
+            head.values_of(row)
+                .map(|(column, text)| (column, text.unwrap_or_default()))
         };
-        let owned = |(name, text): (&str, &str)| (name.to_owned(), text.to_owned());
-        self.attributes
-            .get_or_insert_with(|| values().map(owned).collect())
-            .retain(|(name, text)| values().any(|pair| pair == (name, text)));
+        let owned = |(column, text): (&Column, &str)| (column.name.clone(), text.to_owned());
+        let known = self
+            .attributes
+            .get_or_insert_with(|| values().map(owned).collect());
+        for ((_, common), (_, text)) in known.iter_mut().zip(values()) {
+            if common != text {
+                common.clear();
+            }
+        }
         for cell in cells_of(head, row) {
             self.sums[(cell.last_ms / MINUTE_MS % 60) as usize].add(cell);
         }

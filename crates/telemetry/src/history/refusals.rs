@@ -138,15 +138,19 @@ impl Refusals {
         }
     }
 
-    /// Removes the rows that have an attribute's name and value for which `is_erased` holds.
-    pub(super) fn erase(&mut self, is_erased: &dyn Fn(&str, &str) -> bool) {
+    /// Removes the rows that have an attribute's name and value for which `is_erased` holds. Returns their number.
+    pub(super) fn erase(&mut self, is_erased: &dyn Fn(&str, &str) -> bool) -> usize {
+        let mut removed = 0;
         for block in &mut self.blocks {
+            removed += block.rows.len();
             block.retain(|head, row| {
                 let mut values = head.values_of(row);
                 !values.any(|(column, text)| text.is_some_and(|it| is_erased(&column.name, it)))
             });
+            removed -= block.rows.len();
         }
         self.count_bytes();
+        removed
     }
 
     fn count_bytes(&mut self) {

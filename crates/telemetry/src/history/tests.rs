@@ -243,7 +243,45 @@ fn expired_and_erased_values_leave_the_saved_records() {
         [false, true, true]
     );
     let erased = [("customer".to_owned(), "erased".to_owned())];
-    assert_eq!(names_after(&|it| it.erase(&erased)), [false, false, true]);
+    assert_eq!(
+        names_after(&|it| assert_eq!(it.erase(&erased).removed, 2)),
+        [false, false, true]
+    );
+}
+
+#[test]
+fn an_erasure_is_saved_only_by_a_snapshot_that_began_after_it() {
+    let erased = [("customer".to_owned(), "acme".to_owned())];
+    assert!(Node::new().history.erase(&erased).is_saved);
+    let history = Node::new().restarted(START).history;
+    for (is_during, result, is_saved) in [
+        (true, Ok(()), false),
+        (false, Err(()), false),
+        (false, Ok(()), true),
+    ] {
+        let snapshot = || {
+            history.erase(&erased[..usize::from(is_during)]);
+            result
+        };
+        assert_eq!(history.replace_records(snapshot), result);
+        assert_eq!(history.erase(&[]).is_saved, is_saved);
+    }
+}
+
+#[test]
+fn each_address_of_a_customer_is_listed_or_the_span_says_that_it_has_several() {
+    for (count, listed) in [(100, 100), (5_000, 1)] {
+        let node = Node::new();
+        (0..count).for_each(|it| node.refuse(START, &[("customer", "acme"), ("ip", &address(it))]));
+        let spans = node.look_up(START, "customer", "acme").refusals;
+        let total: u64 = spans.iter().map(|span| span.count).sum();
+        assert_eq!((spans.len(), total), (listed, count.into()));
+        assert!(
+            spans
+                .iter()
+                .all(|span| span.attributes[0].1.is_empty() == (listed == 1))
+        );
+    }
 }
 
 #[test]

@@ -33,6 +33,15 @@ pub struct HistoryReply {
     pub coverage: Coverage,
 }
 
+/// The result of an erasure on one member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Erasure {
+    /// The rows of refusals, the bans and the events that it has removed.
+    pub removed: u64,
+    /// Whether the member's files have lost all that was erased so far.
+    pub is_saved: bool,
+}
+
 /// The refusals of one counter in the last hour.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRefusals {
@@ -72,7 +81,7 @@ pub struct RefusalSpan {
     pub policy: String,
     pub limit: String,
     pub reason: String,
-    /// The values that all of them have.
+    /// A value is empty unless all of them have it.
     pub attributes: Vec<(String, String)>,
     /// The start of the first one's minute.
     pub from_ms: u64,
@@ -109,6 +118,18 @@ impl RefusalSpan {
         }
     }
 
+    /// Makes `attributes` also describe refusals with the `other` ones.
+    fn narrow(attributes: &mut Vec<(String, String)>, other: &[(String, String)]) {
+        for pair in attributes.iter_mut().filter(|pair| !other.contains(pair)) {
+            pair.1.clear();
+        }
+        for (name, _) in other {
+            if attributes.iter().all(|(known, _)| known != name) {
+                attributes.push((name.clone(), String::new()));
+            }
+        }
+    }
+
     fn join_by(spans: &mut Vec<Self>, pause_ms: u64, key: fn(&Self) -> &[(String, String)]) {
         let compare = |one: &Self, other: &Self| {
             let [one, other] =
@@ -120,8 +141,7 @@ impl RefusalSpan {
             let follows = compare(next, kept).is_eq()
                 && next.from_ms <= kept.last_ms.saturating_add(pause_ms);
             if follows {
-                kept.attributes
-                    .retain(|pair| next.attributes.contains(pair));
+                Self::narrow(&mut kept.attributes, &next.attributes);
                 kept.last_ms = kept.last_ms.max(next.last_ms);
                 kept.count = kept.count.saturating_add(next.count);
             }

@@ -15,7 +15,7 @@ use tollgate_limit::KeyHash;
 use super::{
     TrafficSnapshot,
     as_tuple::{self, AsTuple as _},
-    history::{HistoryQuery, HistoryReply},
+    history::{Erasure, HistoryQuery, HistoryReply},
     sharing::TenantSnapshot,
     tag,
 };
@@ -50,7 +50,8 @@ pub enum Query {
     Aliases(
         #[serde(serialize_with = "as_tuple::serialize", deserialize_with = "keys")] Vec<KeyHash>,
     ),
-    /// Removes everything from its history that has one of these attributes, each a name and a value.
+    /// Removes everything from its history that has one of these attributes, each a name and a value. Without
+    /// any, it only asks whether earlier erasures are saved.
     Erase(Vec<(String, String)>),
     /// The next page of the sums of its usage records. The request is a JSON object.
     Usage(#[serde(deserialize_with = "codec::text")] String),
@@ -71,7 +72,7 @@ pub enum QueryReply {
     History(Option<Box<HistoryReply>>),
     /// Each alias that the member knows, and its counter's key.
     Aliases(#[serde(with = "as_tuple")] Vec<(KeyHash, KeyHash)>),
-    Erase(()),
+    Erase(Erasure),
     /// JSON, which is `null` if the member keeps no events.
     Usage(String),
 }

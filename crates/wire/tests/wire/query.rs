@@ -5,7 +5,8 @@ use tollgate_wire::peer::{
     CheckCounts, KeyCounts, LimitChecks, LimitCounts, PeriodSnapshot, Query, QueryReply,
     RefusedKey, Reply, Request, ShadowSnapshot, TrafficSnapshot,
     history::{
-        Coverage, HistoryFilter, HistoryQuery, HistoryReply, KeyRefusals, Membership, RefusalSpan,
+        Coverage, Erasure, HistoryFilter, HistoryQuery, HistoryReply, KeyRefusals, Membership,
+        RefusalSpan,
     },
     is_unknown_request, put_reply, put_request, read_request,
     sharing::{TenantName, TenantSnapshot},
@@ -152,7 +153,10 @@ fn joined_spans_keep_their_count_and_fit_a_frame() {
     }
     RefusalSpan::join(&mut spans, RefusalSpan::MAX);
     assert_eq!(spans.iter().map(|span| span.count).sum::<u64>(), 400);
-    assert_eq!(spans[0].attributes, pairs());
+    assert_eq!(
+        spans[0].attributes,
+        [pairs(), vec![("path".to_owned(), String::new())]].concat()
+    );
     let reply = HistoryReply {
         refusals: spans,
         ..history()
@@ -221,7 +225,13 @@ fn replies_keep_their_bytes_and_reject_any_other_length() {
             QueryReply::History(Some(Box::new(history()))),
             "31 05 01 01 0170 016c 0172 01 0163 0164 010203 00 01 02 0304 0506 0107 01 016e 08 0109",
         ),
-        (QueryReply::Erase(()), "31 07"),
+        (
+            QueryReply::Erase(Erasure {
+                removed: 2,
+                is_saved: true,
+            }),
+            "31 07 02 01",
+        ),
         (QueryReply::Usage("{}".to_owned()), "31 08 027b7d"),
         (QueryReply::Aliases(vec![(KEY, KEY)]), "31 06 01 0102 0102"),
     ] {

@@ -24,6 +24,7 @@ fn reporter(data_dir: &Path) -> Reporter {
     let source = Source {
         data_dir: data_dir.to_owned(),
         file: Some(data_dir.join("events.jsonl")),
+        saved_until: Default::default(),
     };
     // So little memory that a member sends its sums many times.
     Reporter::new(
@@ -211,6 +212,17 @@ fn any_node_gives_the_whole_report_or_names_the_missing_member() {
     }
     let mistaken = format!("usage --to {}", dev.nodes[0].http);
     assert_exit(&dev.folder, &mistaken, 2, "name the node with --node");
+}
+
+#[test]
+fn an_idle_member_is_complete_up_to_its_last_second() {
+    let dev = start(2, QUOTA, "");
+    let traffic = dev.node(0).get("/v1/cluster/traffic").unwrap();
+    let soon = jiff::Timestamp::from_millisecond(traffic.body["now_ms"].as_i64().unwrap() + 2_000);
+    let command = format!("usage --node {} --to {}", dev.nodes[0].http, soon.unwrap());
+    until("the report is complete", WITHIN, || {
+        run_in(&dev.folder, &command).status.success().then_some(())
+    });
 }
 
 #[test]

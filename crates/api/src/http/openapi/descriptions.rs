@@ -244,7 +244,7 @@ Only the command is stable: any release may change `poll` and the response. The 
 
 pub(crate) const ERASE: &str = "\
 Removes the refusals, listed bans and recent events that have this value. Counters, bans themselves, overrides and event
-files stay. The status is 503 if a member does not respond, and the others then have erased the customer.";
+files stay. It responds once every member has rewritten its files. The status is 503 if one has not, and the others then have erased the customer.";
 
 pub(crate) const TENANTS: &str =
     "Names come from sampled checks, so a rare tenant may be left out under load.";

@@ -6,17 +6,17 @@ use axum::{Extension, extract::State, response::Response};
 use http::{StatusCode, Uri};
 use tollgate_limit::{Attributes, NodeId};
 
-use super::{admin::no_content, keys::AttributeQuery, overrides::json_response};
+use super::{keys::AttributeQuery, overrides::json_response};
 use crate::{
     fault::Fault,
     http::{
         Shared,
         audit::{self, Action, Change},
         auth::Caller,
-        response::problem::Problem,
+        response::{problem::Problem, to_json},
     },
     limiter::Limiter,
-    operator::Operator,
+    operator::{ClusterErasure, Operator, refusals::ErasedBody},
 };
 
 /// `GET /v1/cluster/usage?member=&poll=`.
@@ -60,17 +60,19 @@ pub(super) async fn erase<L: Limiter, O: Operator>(
         for (_, policy) in shared.limiter.policies().iter() {
             values.extend(policy.key_attributes().of_query(&attributes));
         }
-        let missing = shared.operator.erase_history(Vec::from_iter(values)).await;
-        let mut change = Change::new(Action::EraseHistory, "kept", "erased");
+        let ClusterErasure { removed, missing } =
+            shared.operator.erase_history(Vec::from_iter(values)).await;
+        let mut change = Change::new(Action::EraseHistory, format!("{removed} entries"), 0);
         change.id = Some(name.clone());
         audit::record(&*shared.operator, &caller, &change);
         if missing.is_empty() {
-            return Ok(());
+            return Ok(to_json(&ErasedBody { removed }));
         }
         let members = missing.iter().map(|(id, cause)| format!("{id} ({cause})"));
         let members = Vec::from_iter(members).join(", ");
-        let detail = format!("not erased on {members}; the other members have erased it");
+        let detail =
+            format!("not erased on {members}, so repeat this; the other members have erased it");
         Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, detail))
     };
-    no_content(erased.await)
+    json_response(erased.await)
 }

@@ -44,6 +44,7 @@ use crate::{
         json::{ClusterBody, ExplanationBody, SwitchesBody, TrafficBody},
         overrides::OverridesBody,
         policies::PoliciesBody,
+        refusals::ErasedBody,
         tenants::TenantsBody,
         usage::UsageBody,
         warnings::ClusterWarnings,
@@ -291,7 +292,7 @@ endpoints! {
     }
     History("history", Access::Unscoped(Role::Operator)) {
         delete "/v1/history" => records::erase,
-            Operation::no_content("Erases a customer from the history of every member.")
+            Operation::json::<ErasedBody>("Erases a customer from the history of every member.")
                 .description(descriptions::ERASE)
                 .parameters([parameters::ERASED_ATTRIBUTE])
                 .errors(&[400, 503]);

@@ -140,15 +140,15 @@ function relatedKeysCard({ attributes, value }, isFound) {
 /** Lists the customer's refusals, newest first, and says where the list is incomplete. */
 function refusalHistoryCards({ since_ms: since, refusals, gaps, missing }) {
   const time = (ms) => new Date(ms).toLocaleString();
-  const lines = refusals.toReversed().map((span) => withId([span.from_ms, span.policy, span.limit, span.reason, span.attributes], element("p",
+  const lines = refusals.toReversed().map((span) => withId([span.from_ms, span.policy, span.limit, span.reason, span.attributes, span.varying], element("p",
     element("b", limitName(span.policy, span.limit)),
     ` refused ${counted(span.count, "check")} (${span.reason}) from ${time(span.from_ms)} to ${time(span.last_at_ms)}. `,
-    element("small", pairsText(span.attributes)))));
+    element("small", [pairsText(span.attributes), ...span.varying.map((name) => `${name}=(various)`)].join(" ")))));
   const reasons = [...Map.groupBy(Object.keys(missing), (id) => missing[id])];
   const card = withId("history", element("div",
     element("small", `${lines.length ? "Refusals" : "No refusal is known"} since ${time(since)}${lines.length ? ":" : "."}`),
     ...lines.slice(0, SHOWN_REFUSALS),
-    ...gaps.map((gap) => element("small.trouble", `Refusals up to ${time(gap.to_ms)} may be missing: ${gap.cause}.`)),
+    ...gaps.map((gap) => element("small.trouble", gap.from_ms === gap.to_ms ? `${gap.cause}.` : `Refusals from ${time(gap.from_ms)} to ${time(gap.to_ms)} may be missing: ${gap.cause}.`)),
     ...reasons.map(([reason, ids]) => element("small.trouble", `Those of ${listed(ids)} are missing: ${reason}.`))));
   const earlier = lines.slice(SHOWN_REFUSALS);
   return earlier.length ? [card, fold(["refused", "Earlier refusals", earlier])] : [card];
