@@ -70,7 +70,7 @@ const HAD_PEERS: &str = "had_peers";
 const WAS_ACTIVE: &str = "was_active";
 const LONG_LIMITS: &str = "long_limits";
 /// Everything that a node writes. The directory may also hold files that belong in the repository.
-const GIT_RULES: &str = "/.gitignore\n/events/\n/generation\n/had_peers\n/last_good_*\n/lock\n/long_limits\n/node_id\n\
+const GIT_RULES: &str = "/.gitignore\n/events/\n/generation\n/had_peers\n/history/\n/last_good_*\n/lock\n/long_limits\n/node_id\n\
                          /secret\n/spool/\n/state/\n/token\n/usage/\n/was_active\n/*.new\n";
 
 /// Generations start at the Unix time in milliseconds and only increase, so a stored one must leave room to
