@@ -209,8 +209,9 @@ def test_the_guides_report_has_november_in_every_time_zone(business, zone):
         with business.running(time):
             assert business.reports(count, "globex", "pro") == count
     # The report warns of the time in which the node did not run.
-    report = block("metering", "Report usage", 1)
-    assert business.invoice(report, has_warnings=True) == [["globex", "1300", "300", "6.00"]]
+    with business.running("2026-12-01 15:00:00"):
+        invoice = business.invoice(block("metering", "Report usage"), has_warnings=True)
+    assert invoice == [["globex", "1300", "300", "6.00"]]
 
 
 def test_names_stay_text_as_in_the_commands_csv(business):
@@ -253,7 +254,8 @@ def test_a_dispute_gets_one_customers_days(business):
         with business.running(time):
             business.reports(2, "globex", "pro")
             business.reports(1, "globex-east", "pro")
-    rows = [row.split() for row in business.run(block("metering", "Answer a dispute")).splitlines()]
+    with business.running("2026-12-01 15:00:00"):
+        rows = [row.split() for row in business.run(block("metering", "Answer a dispute")).splitlines()]
     assert [(row[0], row[-1]) for row in rows] == [("2026-11-30", "pro=50"), ("2026-12-01", "pro=50")]
 
 

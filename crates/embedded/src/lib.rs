@@ -81,7 +81,7 @@
 //! | `http` | The HTTP listener, for the status page, the commands, metrics and other callers | [`Builder::http`], `[http]` |
 //! | `all-protocols` | Also gRPC and Envoy's service, Redis, HTTP/3 and `/openapi.json` | `[grpc]`, `[envoy]`, `[redis]`, `quic.http3` |
 //! | `persistence` | Saved counters, overrides and switches | `[persistence]` |
-//! | `events` | Event files and the webhook, which `meter` and `notify_at` need | `[events]` |
+//! | `events` | Event files and the webhook, which `meter` and `notify_at` need, and saving the history of refusals | `[events]` |
 //! | `traces` | Trace export over OTLP | `[traces]` |
 //!
 //! Without `traces`, the node ignores the `OTEL_*` variables, because they are usually meant for your service.

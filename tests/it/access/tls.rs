@@ -142,6 +142,8 @@ fn every_command_works_over_mutual_tls_and_explains_a_failure() {
         ("policies diff policies.toml", 0, "no limit changes"),
         ("members forget n9", 2, "404 Not Found"),
         ("keys show ip=a", 0, "per-ip"),
+        ("keys erase ip=a", 0, "erased"),
+        ("usage", 1, "no usage"),
         ("keys reset --limit per-ip ip=a", 0, ""),
         ("overrides set --limit per-ip --value 9 ip=a", 0, ""),
         ("overrides block 192.0.2.9", 0, ""),
@@ -156,12 +158,9 @@ fn every_command_works_over_mutual_tls_and_explains_a_failure() {
         commands_that_call_a_node(&CommandLine::parser())
     );
     for (command, code, words) in commands {
-        assert_exit(
-            folder,
-            &format!("{command} --to {url} {FLAGS}"),
-            code,
-            words,
-        );
+        let flag = if command == "usage" { "node" } else { "to" };
+        let line = format!("{command} --{flag} {url} {FLAGS}");
+        assert_exit(folder, &line, code, words);
     }
 
     let plain = &cluster.nodes[0].http;
@@ -187,8 +186,8 @@ fn every_command_works_over_mutual_tls_and_explains_a_failure() {
 }
 
 fn assert_connection_flags(command: &clap::Command) {
-    const PRINT_NO_DATA: [&str; 7] = [
-        "wait", "follow", "forget", "reset", "remove", "unblock", "import",
+    const PRINT_NO_DATA: [&str; 8] = [
+        "wait", "follow", "forget", "reset", "erase", "remove", "unblock", "import",
     ];
     command.get_subcommands().for_each(assert_connection_flags);
     let name = command.get_name();

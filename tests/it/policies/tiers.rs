@@ -58,7 +58,7 @@ fn a_look_up_without_the_tier_shows_what_remains_in_each() {
             "if plan=pro 100 000 per 52w 256 99 744",
             "if plan=staff unlimited - - - ok",
             "otherwise 100 per 52w 256 0",
-            "`meter = true`",
+            "no refusal is known since",
         ];
         assert_has(&shown, &parts);
         assert!(!shown.contains("remaining 0"), "{shown}");
