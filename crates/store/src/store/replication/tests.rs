@@ -173,7 +173,7 @@ fn nothing_is_decided_or_changed_in_a_closed_slot() {
 fn sealing_exports_all_counters_or_only_the_unsent_ones() {
     for all in [false, true] {
         let store = store_of(1);
-        let sent = request(key_in_shard(3, 1), per_minute(20), 1);
+        let sent = request(key_in_shard(3, 1), per_minute(20), 2);
         let unsent = CounterRequest {
             key: KeyHash::from_halves(sent.key.high(), 77),
             ..sent

@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn a_node_without_followers_queues_only_closed_slots() {
         let store = store_of(1);
-        let [own, remote] = [1, 2].map(|shard| request(key_in_shard(shard, 1), per_minute(10), 1));
+        let [own, remote] = [1, 2].map(|shard| request(key_in_shard(shard, 1), per_minute(10), 2));
         store.close(&slot_of(&remote));
         store.set_replicated(false);
         for _ in 0..2 {
@@ -205,8 +205,8 @@ mod tests {
     #[test]
     fn a_short_window_is_sent_only_in_a_handoff() {
         let store = store_of(1);
-        let short = request(key(1), rule(10, 1, 10), 1);
-        let long = request(key(1), rule(10, 2, 10), 1);
+        let short = request(key(1), rule(10, 1, 10), 2);
+        let long = request(key(1), rule(10, 2, 10), 2);
         store.decide(NOW, &short, Mode::Consume);
         assert!(!store.has_urgent());
         store.decide(NOW, &long, Mode::Consume);
@@ -217,18 +217,18 @@ mod tests {
         assert_eq!(sealed.len(), 1, "the long one was sent");
         let standby = store_of(2);
         merge_all(&standby, NOW, &sealed);
-        assert_eq!((used(&standby, &short), used(&standby, &long)), (1, 0));
+        assert_eq!((used(&standby, &short), used(&standby, &long)), (2, 0));
     }
 
     #[test]
     fn an_owner_passes_on_the_series_that_it_merges() {
         let (owner, standby, other) = (store_of(1), store_of(2), store_of(3));
-        let request = request(key(1), per_minute(20), 1);
+        let request = request(key(1), per_minute(20), 2);
         standby.decide(NOW, &request, Mode::Consume);
         let series = due(&standby, NOW);
         merge_all(&owner, NOW, &series);
         merge_all(&other, NOW, &due(&owner, NOW.saturating_add(SEND_AFTER)));
-        assert_eq!(used(&other, &request), 1);
+        assert_eq!(used(&other, &request), 2);
         // A replica does not pass it on.
         let replica = store_of(4);
         replica.close(&slot_of(&request));
@@ -244,7 +244,7 @@ mod tests {
                 let (store, replica) = (store_of(1), store_of(2));
                 let keys = 5000;
                 let request_of =
-                    |number| request(key_in_shard(number % shards, number), per_minute(limit), 1);
+                    |number| request(key_in_shard(number % shards, number), per_minute(limit), 2);
                 for number in 0..keys {
                     store.decide(NOW, &request_of(number), Mode::Consume);
                 }
@@ -264,7 +264,7 @@ mod tests {
                 assert!(calls > 10, "{calls} calls, {shards} shards, limit {limit}");
                 assert!(!store.has_urgent());
                 for number in 0..keys {
-                    assert_eq!(used(&replica, &request_of(number)), 1, "key {number}");
+                    assert_eq!(used(&replica, &request_of(number)), 2, "key {number}");
                 }
                 assert!(due(&store, later(2)).is_empty(), "each was sent once");
                 assert_eq!(store.stats().due, 0);
