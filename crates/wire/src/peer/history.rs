@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::codec;
+
 /// The history sums refusals by this.
 pub const MINUTE_MS: u64 = 60_000;
 
@@ -11,15 +13,19 @@ pub const MINUTE_MS: u64 = 60_000;
 pub struct HistoryQuery {
     pub since_ms: u64,
     /// A refusal is listed if it fits any of these.
+    #[serde(deserialize_with = "codec::list")]
     pub filters: Vec<HistoryFilter>,
     /// The low halves of the keys whose last hour is wanted.
+    #[serde(deserialize_with = "codec::list")]
     pub counters: Vec<u64>,
 }
 
 /// Selects the refusals of a policy that have one of these values, and no other value for any of the attributes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryFilter {
+    #[serde(deserialize_with = "codec::text")]
     pub policy: String,
+    #[serde(deserialize_with = "codec::pairs")]
     pub attributes: Vec<(String, String)>,
 }
 

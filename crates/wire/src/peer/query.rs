@@ -52,7 +52,7 @@ pub enum Query {
     ),
     /// Removes everything from its history that has one of these attributes, each a name and a value. Without
     /// any, it only asks whether earlier erasures are saved.
-    Erase(Vec<(String, String)>),
+    Erase(#[serde(deserialize_with = "codec::pairs")] Vec<(String, String)>),
     /// The next page of the sums of its usage records. The request is a JSON object.
     Usage(#[serde(deserialize_with = "codec::text")] String),
 }
