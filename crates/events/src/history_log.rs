@@ -64,10 +64,19 @@ impl HistoryLog {
         }
     }
 
-    /// Deletes what a node has saved before its history was turned off.
+    /// Deletes what a node has saved before its history was turned off. Other files in the folder stay.
     pub fn delete(data_dir: &Path) -> Result<(), OpenError> {
         let folder = folder(data_dir);
-        if_present(fs::remove_dir_all(&folder)).map_err(|error| OpenError::Io(folder, error))
+        for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name.starts_with("v1-0000000000000000-") || name.starts_with("trimmed-") {
+                let removed = if_present(fs::remove_file(entry.path()));
+                removed.map_err(|error| OpenError::Io(entry.path(), error))?;
+            }
+        }
+        // This fails if the folder is missing, or has other files.
+        drop(fs::remove_dir(folder));
+        Ok(())
     }
 
     fn open_log(data_dir: &Path) -> Result<Log, OpenError> {
@@ -122,4 +131,23 @@ impl HistoryLog {
 
 fn folder(data_dir: &Path) -> PathBuf {
     data_dir.join(FOLDER)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deleting_the_history_keeps_other_files_in_its_folder() {
+        let data_dir = std::env::temp_dir().join(format!("history-{}", std::process::id()));
+        let history = Arc::new(History::new(History::DEFAULT_RETENTION, 0));
+        let mut log = HistoryLog::open(&data_dir, history, 0).unwrap();
+        log.save(0).unwrap();
+        fs::write(folder(&data_dir).join("own.txt"), "own").unwrap();
+        HistoryLog::delete(&data_dir).unwrap();
+        let entries = fs::read_dir(folder(&data_dir)).unwrap();
+        let names = Vec::from_iter(entries.map(|entry| entry.unwrap().file_name()));
+        fs::remove_dir_all(data_dir).unwrap();
+        assert_eq!(names, ["own.txt"]);
+    }
 }
