@@ -29,7 +29,9 @@ def wait_until(condition):
 
 
 def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
+    """Leaves the port in TIME_WAIT for a minute, so that Linux gives it to no other test that binds port 0."""
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()):
+        listener.accept()[0].close()
         return listener.getsockname()[1]
 
 
