@@ -2,37 +2,78 @@ package tollgate
 
 import (
 	"context"
-	"net/http/httptrace"
 	"runtime"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 )
 
-// An attempt is the context of one request to one node. Package http passes its values on to the dial.
+// An attempt is the context of one request to one node. Its end closes the request's connection.
 // One that succeeds promptly is reused, because a context and a timer are much of the CPU time that the client adds.
 type attempt struct {
 	context.Context
-	cancel context.CancelFunc
-	trace  httptrace.ClientTrace
-	sent   atomic.Bool // the request has a connection, so the node may have counted it
-	isLost atomic.Bool // watch has ended the attempt, whose error is errLate
+	cancel  context.CancelFunc
+	request []byte      // keeps its room for the next use
+	sent    atomic.Bool // the request has a connection, so the node may have counted it
+	isLost  atomic.Bool // watch has ended the attempt, whose error is errLate
 
 	timer  *time.Timer // starts watch
 	call   call
 	target *node
-}
 
-type attemptKey struct{}
+	mu            sync.Mutex
+	conn          *conn // while the request has one
+	isInterrupted bool
+}
 
 func newAttempt(ctx context.Context) *attempt {
 	a := &attempt{}
-	// Package http asks for another connection only if it wrote nothing to the first.
-	a.trace.GetConn = func(string) { a.sent.Store(false) }
-	a.trace.GotConn = func(httptrace.GotConnInfo) { a.sent.Store(true) }
-	ctx = context.WithValue(ctx, attemptKey{}, a)
-	a.Context, a.cancel = context.WithCancel(httptrace.WithClientTrace(ctx, &a.trace))
+	a.Context, a.cancel = context.WithCancel(ctx)
+	context.AfterFunc(a.Context, func() {
+		if c := a.interrupt(); c != nil {
+			c.close()
+		}
+	})
 	return a
+}
+
+// hold reports whether the request may be sent on c.
+func (a *attempt) hold(c *conn) bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.isInterrupted || a.Err() != nil {
+		return false
+	}
+	a.conn = c
+	a.sent.Store(true)
+	return true
+}
+
+// release reports whether the connection was left alone, so that another call may have it.
+func (a *attempt) release() bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.conn = nil
+	return !a.isInterrupted
+}
+
+// interrupt returns the request's connection, if it has one, and keeps any other call from getting it.
+func (a *attempt) interrupt() *conn {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.isInterrupted = true
+	return a.conn
+}
+
+// withdraw closes only the sending half of the connection. That withdraws the check, and an admission that has crossed
+// the close can still be read for grace.
+func (a *attempt) withdraw(grace time.Duration) {
+	if c := a.interrupt(); c != nil && c.closeWrite() {
+		time.AfterFunc(grace, a.cancel)
+	} else {
+		a.cancel()
+	}
 }
 
 // start arms the watch over a call to target, which is one of all.

@@ -1,14 +1,11 @@
 package tollgate
 
 import (
-	"bufio"
-	"bytes"
-	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"net/http"
 	"runtime"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -45,8 +42,8 @@ func (c *call) mayShare(body []byte) bool {
 
 // tryTogether is try, in a batch if other goroutines are about to check too.
 func (t *transport) tryTogether(ctx context.Context, call *call, node *node, body []byte) (*response, bool, error) {
-	// A node that withdraws checks also takes batches. A caller's trace hooks need an attempt of its own.
-	if len(t.active) < 2 || t.hasNoBatches.Load() || !call.mayShare(body) || !node.health.withdraws.Load() || isTraced(ctx) {
+	// A node that withdraws checks also takes batches.
+	if len(t.active) < 2 || t.hasNoBatches.Load() || !call.mayShare(body) || !node.health.withdraws.Load() {
 		return t.try(ctx, call, node, body)
 	}
 	b, index := node.join(call, body)
@@ -115,16 +112,7 @@ func (n *node) join(check *call, body []byte) (*batch, int) {
 		n.gathering = b
 	}
 	b.call.expiresAt = min(b.call.expiresAt, check.expiresAt)
-	b.body = append(append(append(b.body, "POST "...), check.path...), " HTTP/1.1\r\nContent-Length: "...)
-	b.body = append(strconv.AppendInt(b.body, int64(len(body)), 10), "\r\n"...)
-	if check.kind == middlewareCall {
-		b.body = append(b.body, readingHeader+": "+serveMuxReading+"\r\n"+reportHeader+": refund\r\n"+supportsHeader+": "...)
-		b.body = append(append(b.body, cmp.Or(check.supports, supportsLeaseAndWait)...), "\r\n"...)
-	}
-	if check.charged != "" {
-		b.body = fmt.Appendf(b.body, "%s: %s\r\n", chargedHeader, check.charged)
-	}
-	b.body = append(append(b.body, "\r\n"...), body...)
+	b.body = check.appendRest(append(append(append(b.body, "POST "...), check.path...), " HTTP/1.1\r\n"...), body)
 	b.waiting.Add(1)
 	b.size++
 	return b, b.size - 1
@@ -143,18 +131,63 @@ func (n *node) seal(b *batch) int {
 
 // splitResponses returns count responses. One that is missing has no body, so its check goes to the next node.
 func splitResponses(whole *response, count int) []*response {
-	reader := bufio.NewReader(strings.NewReader(whole.text))
-	responses := make([]*response, count)
-	var body bytes.Buffer
-	for i := range responses {
-		if part, err := http.ReadResponse(reader, nil); err == nil {
-			body.Reset()
-			body.ReadFrom(part.Body) // A truncated body is not JSON.
-			text := body.String()
-			responses[i] = &response{whole.node, part.StatusCode, part.Header, text, nil, parseBody(text)}
-		} else {
-			responses[i] = &response{node: whole.node, status: whole.status}
+	responses, parts, rest := make([]*response, count), make([]response, count), whole.text
+	for i := range parts {
+		if parts[i].node = whole.node; !parts[i].scanPart(&rest) {
+			parts[i], rest = response{node: whole.node, status: whole.status}, ""
 		}
+		responses[i] = &parts[i]
 	}
 	return responses
+}
+
+// scanPart takes one response from a batch's body. Only a node writes those, so each has a length and plain lines.
+func (r *response) scanPart(batch *string) bool {
+	head, rest, _ := strings.Cut(*batch, "\r\n\r\n")
+	line, head, _ := strings.Cut(head, "\r\n")
+	if len(line) < len("HTTP/1.1 200") || !strings.HasPrefix(line, "HTTP/1.1 ") {
+		return false
+	}
+	r.status, _ = strconv.Atoi(line[9:12])
+	values := make([]string, 0, strings.Count(head, "\n")+1)
+	r.header = make(http.Header, cap(values))
+	length := -1
+	for head != "" {
+		line, head, _ = strings.Cut(head, "\r\n")
+		name, value, _ := strings.Cut(line, ":")
+		switch name, value = canonicalName(name), strings.TrimSpace(value); {
+		case name == "Content-Length":
+			length, _ = strconv.Atoi(value)
+		case r.header[name] != nil:
+			r.header[name] = append(r.header[name], value)
+		default:
+			values = append(values, value)
+			r.header[name] = slices.Clip(values[len(values)-1:])
+		}
+	}
+	if length < 0 || length > len(rest) {
+		return false
+	}
+	r.text, *batch = rest[:length], rest[length:]
+	r.responseBody = parseBody(r.text)
+	return true
+}
+
+// canonicalName allocates nothing for the headers of every admission.
+func canonicalName(name string) string {
+	switch name {
+	case "ratelimit":
+		return "Ratelimit"
+	case "ratelimit-policy":
+		return "Ratelimit-Policy"
+	case "x-ratelimit-limit":
+		return "X-Ratelimit-Limit"
+	case "x-ratelimit-remaining":
+		return "X-Ratelimit-Remaining"
+	case "x-ratelimit-reset":
+		return "X-Ratelimit-Reset"
+	case "tollgate-report":
+		return reportHeader
+	}
+	return http.CanonicalHeaderKey(name)
 }

@@ -11,7 +11,6 @@ import (
 	"net/url"
 	"strconv"
 	"strings"
-	"sync/atomic"
 )
 
 var (
@@ -60,17 +59,17 @@ func (e endpoint) connect(ctx context.Context) (net.Conn, error) {
 	return new(net.Dialer).DialContext(ctx, e.network, e.address)
 }
 
-// handshake prepares a new connection for HTTP, or closes it.
+// handshake adds TLS to a new connection if the node has it, or closes the connection.
 func (e endpoint) handshake(ctx context.Context, raw net.Conn) (net.Conn, error) {
 	if e.tls == nil {
-		return &httpConn{Conn: raw}, nil
+		return raw, nil
 	}
 	config := e.tls.config.Load().Clone()
 	config.ServerName = cmp.Or(config.ServerName, e.serverName)
 	conn := tls.Client(raw, config)
 	err := conn.HandshakeContext(ctx)
 	if err == nil {
-		return &httpConn{Conn: conn}, nil
+		return conn, nil
 	}
 	raw.Close()
 	isBroken := errors.As(err, new(net.Error)) || errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
@@ -78,31 +77,6 @@ func (e endpoint) handshake(ctx context.Context, raw net.Conn) (net.Conn, error)
 		return nil, err
 	}
 	return nil, fmt.Errorf("%w: %w", errHandshake, err)
-}
-
-// An httpConn tells the wrong kind of server from a broken connection, for which package http has no error types.
-type httpConn struct {
-	net.Conn
-	hasResponded atomic.Bool
-}
-
-func (c *httpConn) Read(p []byte) (int, error) {
-	const start = "HTTP/"
-	n, err := c.Conn.Read(p)
-	if n > 0 && !c.hasResponded.Swap(true) && !strings.HasPrefix(start, string(p[:min(n, len(start))])) {
-		return 0, errNotHTTP
-	}
-	return n, err
-}
-
-// Write leaves the failure of a new connection for Read to report. In TLS 1.3 a server rejects a client certificate
-// after the handshake, and only Read sees why.
-func (c *httpConn) Write(p []byte) (int, error) {
-	n, err := c.Conn.Write(p)
-	if err != nil && !c.hasResponded.Load() {
-		return len(p), nil
-	}
-	return n, err
 }
 
 // isTLSFailure reports whether one side has rejected the other's certificate or protocol.

@@ -219,7 +219,7 @@ func (h *health) markLocked(cause error) {
 	case h.down.Swap(isDown) == isDown, h.closed:
 	case isDown:
 		h.node.log.get().Error("tollgate: node is down", "node", h.node.name, "error", cause)
-		h.node.pool.CloseIdleConnections()
+		h.node.pool.closeIdle()
 	default:
 		h.node.log.get().Warn("tollgate: node is back", "node", h.node.name)
 	}

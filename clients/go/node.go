@@ -1,31 +1,21 @@
 package tollgate
 
 import (
-	"bytes"
 	"context"
 	"errors"
-	"fmt"
-	"io"
-	"net"
-	"net/http"
-	"net/url"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"time"
 )
 
-const (
-	maxPollInterval = 25 * time.Millisecond
-	idleTimeout     = 60 * time.Second // a node closes idle connections after 75 seconds
-)
-
-var buffers = sync.Pool{New: func() any { return new(bytes.Buffer) }}
+const maxPollInterval = 25 * time.Millisecond
 
 // A node holds the connections to one Tollgate node.
 type node struct {
 	endpoint
-	pool   *http.Transport
-	conns  atomic.Int64 // in the pool, whether idle or not
+	pool   pool
+	conns  atomic.Int64 // for the pool, whether idle or not
 	token  *tokenSource
 	log    *clientLog
 	tick   time.Duration
@@ -39,14 +29,7 @@ type node struct {
 func newNode(endpoint endpoint, token *tokenSource, timeout time.Duration, log *clientLog) *node {
 	n := &node{endpoint: endpoint, token: token, log: log, tick: timeout / ticksPerTimeout}
 	n.health.node = n
-	// Unlike http.DefaultClient, this follows no redirect and uses no proxy from the environment.
-	n.pool = &http.Transport{
-		DialContext:            n.dial,
-		DisableCompression:     true,
-		IdleConnTimeout:        idleTimeout,
-		MaxIdleConnsPerHost:    maxActiveCalls,
-		MaxResponseHeaderBytes: maxBodyBytes,
-	}
+	n.pool.idle = make(chan *conn, maxActiveCalls)
 	return n
 }
 
@@ -54,58 +37,78 @@ func (n *node) pollInterval() time.Duration {
 	return min(max(n.tick, time.Millisecond), maxPollInterval)
 }
 
-// dial outlasts a local shortage while the pool has a connection, which package http passes on as soon as it is free.
-func (n *node) dial(ctx context.Context, _, _ string) (net.Conn, error) {
-	a := ctx.Value(attemptKey{}).(*attempt)
-	// The dial may outlive its attempt, to serve another, but a failed one only by the timeout.
-	ctx, cancel := context.WithTimeout(ctx, ticksPerTimeout*n.tick+maxOvertime)
+// connection returns one that is idle, or else the first that is dialled or becomes idle.
+func (n *node) connection(a *attempt) (*conn, error) {
+	if c := n.pool.take(); c != nil {
+		return c, nil
+	}
+	type result struct {
+		conn *conn
+		err  error
+	}
+	dialled := make(chan result)
+	waiting, leave := context.WithCancel(a)
+	defer leave()
+	go func() {
+		c, err := n.dial(waiting)
+		select {
+		case dialled <- result{c, err}:
+		case <-waiting.Done():
+			if err == nil {
+				n.pool.put(c)
+			}
+		}
+	}()
+	for {
+		select {
+		case r := <-dialled:
+			return r.conn, r.err
+		case c := <-n.pool.idle:
+			if c.isOpen() {
+				return c, nil
+			}
+			c.close()
+		case <-a.Done():
+			return nil, a.Err()
+		}
+	}
+}
+
+// dial outlasts a local shortage while a call is waiting, and the pool has a connection that may become idle.
+func (n *node) dial(waiting context.Context) (*conn, error) {
+	// The dial may outlive that wait, to serve another call, but only by the timeout.
+	ctx, cancel := context.WithTimeout(context.Background(), ticksPerTimeout*n.tick+maxOvertime)
 	defer cancel()
-	defer context.AfterFunc(a, func() { time.AfterFunc(ticksPerTimeout*n.tick, cancel) })()
-	raw, err := n.connect(ctx)
-	for isShortage(err) && n.conns.Load() > 0 && sleep(a, n.pollInterval()) == nil && !a.sent.Load() {
-		raw, err = n.connect(ctx)
+	defer context.AfterFunc(waiting, func() { time.AfterFunc(ticksPerTimeout*n.tick, cancel) })()
+	socket, err := n.connect(ctx)
+	for isShortage(err) && n.conns.Load() > 0 && sleep(waiting, n.pollInterval()) == nil {
+		socket, err = n.connect(ctx)
 	}
 	if err != nil {
 		return nil, err
 	}
 	n.conns.Add(1)
-	return n.handshake(ctx, &countedConn{raw, sync.OnceFunc(func() { n.conns.Add(-1) })})
-}
-
-type countedConn struct {
-	net.Conn
-	uncount func()
-}
-
-func (c *countedConn) Close() error {
-	c.uncount()
-	return c.Conn.Close()
+	uncount := sync.OnceFunc(func() { n.conns.Add(-1) })
+	stream, err := n.handshake(ctx, socket)
+	if err != nil {
+		uncount()
+		return nil, err
+	}
+	return newConn(stream, socket, uncount), nil
 }
 
 // ping probes the node on a pooled connection.
 func (n *node) ping(ctx context.Context) {
 	a := newAttempt(ctx)
 	defer a.cancel()
-	if response, err := n.roundTrip(n.pool, n.newProbe(a)); err == nil && response.status < 500 {
+	if response, err := n.roundTrip(a, nil, n.probeRequest()); err == nil && response.status < 500 {
 		n.health.hear(response.status, response.header)
 	}
 }
 
-// poolOf returns a pool that has only conn, for one call.
-func (n *node) poolOf(conn net.Conn) *http.Transport {
-	pool := n.pool.Clone()
-	pool.DisableKeepAlives = true
-	pool.DialContext = func(context.Context, string, string) (net.Conn, error) { return conn, nil }
-	return pool
-}
-
-// post fails only if there is no response.
-func (n *node) post(pool *http.Transport, a *attempt, call *call, header http.Header, body []byte) (*response, error) {
-	request := n.newRequest(a, http.MethodPost, call.path, header, body)
-	if call.waits {
-		request.URL.RawQuery = fmt.Sprint("max_wait_ms=", call.maxWait.Milliseconds())
-	}
-	reply, err := n.roundTrip(pool, request)
+// post fails only if there is no response. It sends on probed, if that is set.
+func (n *node) post(a *attempt, probed *conn, request []byte) (*response, error) {
+	reply, err := n.roundTrip(a, probed, request)
 	switch {
 	case err == nil:
 	case errors.Is(err, errNotHTTP), err == errTooLarge:
@@ -116,7 +119,7 @@ func (n *node) post(pool *http.Transport, a *attempt, call *call, header http.He
 	isForeign := reply.isForeign()
 	// Another server may have taken the node's address, even one whose errors have a detail, as FastAPI's do.
 	if isForeign || reply.Detail != "" && reply.Status != reply.status {
-		pool.CloseIdleConnections() // The next connection resolves the name again.
+		n.pool.closeIdle() // The next connection resolves the name again.
 	}
 	if !isForeign {
 		now := n.health.hear(reply.status, reply.header)
@@ -129,37 +132,62 @@ func (n *node) post(pool *http.Transport, a *attempt, call *call, header http.He
 	return reply, nil
 }
 
-func (n *node) newProbe(ctx context.Context) *http.Request {
-	return n.newRequest(ctx, http.MethodGet, "/readyz", n.token.headers.Load().byKind[directCall], nil)
+func (n *node) probeRequest() []byte {
+	return []byte("GET /readyz HTTP/1.1\r\nHost: " + n.host + "\r\n" + n.token.headers.Load().lines + "\r\n")
 }
 
-func (n *node) newRequest(ctx context.Context, method, path string, header http.Header, body []byte) *http.Request {
-	// The scheme is always http, because dial adds TLS.
-	request := http.Request{Method: method, URL: &url.URL{Scheme: "http", Host: n.host, Path: path}, Header: header}
-	if len(body) > 0 {
-		// With GetBody, package http repeats a POST on a new connection if it wrote nothing to the old one.
-		request.GetBody = func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(body)), nil }
-		request.Body, _ = request.GetBody()
-		request.ContentLength = int64(len(body))
+// appendRequest writes a call as an HTTP request, with counts for the node's tally.
+func (n *node) appendRequest(b []byte, call *call, headers *headerSet, unchecked, undelivered int64, body []byte) []byte {
+	b = append(append(b, "POST "...), call.path...)
+	if call.waits {
+		b = strconv.AppendInt(append(b, "?max_wait_ms="...), call.maxWait.Milliseconds(), 10)
 	}
-	return request.WithContext(ctx)
+	b = append(appendHeader(append(b, " HTTP/1.1\r\n"...), "Host", n.host), headers.lines...)
+	if call.kind == batchCall {
+		b = appendHeader(b, "Content-Type", batchType)
+	} else {
+		b = appendHeader(b, "Content-Type", "application/json")
+	}
+	if !call.isResent {
+		// After a stall of nearly the timeout, a node responds with 408, because an admission could cross the close.
+		b = appendCount(b, maxStallHeader, n.token.timeout.Milliseconds()*4/5)
+	}
+	if unchecked > 0 {
+		b = appendCount(b, "Tollgate-Unchecked", unchecked)
+	}
+	if undelivered > 0 {
+		b = appendCount(b, "Tollgate-Undelivered", undelivered)
+	}
+	return call.appendRest(b, body)
 }
 
-func (n *node) roundTrip(pool *http.Transport, request *http.Request) (*response, error) {
-	reply, err := pool.RoundTrip(request)
-	if err != nil {
-		return nil, err
+// roundTrip takes another connection only if it wrote nothing to the first.
+func (n *node) roundTrip(a *attempt, c *conn, request []byte) (reply *response, err error) {
+	for ; ; c = nil {
+		if c == nil {
+			if c, err = n.connection(a); err != nil {
+				return nil, err
+			}
+		}
+		if !a.hold(c) {
+			n.pool.put(c)
+			return nil, context.Canceled
+		}
+		if c.write(request) {
+			break
+		}
+		a.sent.Store(false)
+		a.release()
+		c.close()
 	}
-	defer reply.Body.Close()
-	buffer := buffers.Get().(*bytes.Buffer)
-	defer buffers.Put(buffer)
-	buffer.Reset()
-	if _, err := buffer.ReadFrom(io.LimitReader(reply.Body, maxBodyBytes+1)); err != nil {
-		return nil, err
+	reply, err = c.read()
+	if a.release() {
+		n.pool.put(c)
+	} else {
+		c.close()
 	}
-	if buffer.Len() > maxBodyBytes {
-		return nil, errTooLarge
+	if err == nil {
+		reply.node, reply.responseBody = n.name, parseBody(reply.text)
 	}
-	text := buffer.String()
-	return &response{n.name, reply.StatusCode, reply.Header, text, nil, parseBody(text)}, nil
+	return reply, err
 }

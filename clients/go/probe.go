@@ -1,11 +1,9 @@
 package tollgate
 
 import (
-	"bufio"
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"math"
 	"net"
 	"net/http"
@@ -29,13 +27,13 @@ var errSilent = errors.New("the request timed out")
 type probeReply struct {
 	status int
 	header http.Header
-	conn   net.Conn
+	conn   *conn
 	err    error
 }
 
 func (r probeReply) close() {
 	if r.conn != nil {
-		r.conn.Close()
+		r.conn.close()
 	}
 	spares.keep(0)
 }
@@ -64,7 +62,7 @@ func (n *node) firstReply(ctx context.Context, connections int) probeReply {
 		select {
 		case <-next:
 			go func(mayUseSpare bool) {
-				reply := n.probeOnce(ctx, n.newProbe(ctx), mayUseSpare)
+				reply := n.probeOnce(ctx, mayUseSpare)
 				select {
 				case replies <- reply:
 				case <-ctx.Done():
@@ -98,36 +96,35 @@ func isRefusal(err error) bool {
 
 // probeOnce sends a request on a new connection.
 //
-// Among thousands of runnable goroutines, a timer fires long before package http has written a request or read a
-// response that has arrived. So a probe does its own I/O, and its timeouts count chances to make progress.
-func (n *node) probeOnce(ctx context.Context, request *http.Request, mayUseSpare bool) probeReply {
+// Among thousands of runnable goroutines, a timer fires long before a response that has arrived is read. So a probe's
+// timeouts count chances to make progress.
+func (n *node) probeOnce(ctx context.Context, mayUseSpare bool) probeReply {
 	raw, err := n.connectPatiently(ctx, n.tick, mayUseSpare)
 	if err != nil {
 		return probeReply{err: err}
 	}
 	defer context.AfterFunc(ctx, func() { raw.Close() })()
 	patient := &patientConn{Conn: raw, tick: n.tick, ticksLeft: probeTicks}
-	conn, err := n.handshake(context.Background(), patient)
+	stream, err := n.handshake(context.Background(), patient)
 	if err != nil {
 		return probeReply{err: err}
 	}
-	request.Write(conn) // Read reports a failure.
-	reply, err := http.ReadResponse(bufio.NewReader(io.LimitReader(conn, maxBodyBytes)), nil)
-	if err == nil {
-		_, err = io.Copy(io.Discard, reply.Body)
-	}
+	c := newConn(stream, raw, func() {})
+	c.write(n.probeRequest())
+	reply, err := c.read()
 	if err != nil {
 		raw.Close()
 		return probeReply{err: err}
 	}
-	n.health.hear(reply.StatusCode, reply.Header)
-	// A call may follow, and has its own watch.
+	n.health.hear(reply.status, reply.header)
+	// One call may follow, and has its own watch.
 	patient.tick, patient.ticksLeft = time.Hour, math.MaxInt
-	if reply.Close {
-		conn.Close()
-		conn = nil
+	if c.isSpent {
+		c.close()
+		return probeReply{status: reply.status, header: reply.header}
 	}
-	return probeReply{status: reply.StatusCode, header: reply.Header, conn: conn}
+	c.isSpent = true
+	return probeReply{status: reply.status, header: reply.header, conn: c}
 }
 
 func (e endpoint) connectPatiently(ctx context.Context, tick time.Duration, mayUseSpare bool) (net.Conn, error) {

@@ -2,7 +2,6 @@ package tollgate
 
 import (
 	"fmt"
-	"net/http"
 	"os"
 	"strings"
 	"sync"
@@ -25,10 +24,10 @@ const (
 	supportsLeaseAndWait = "lease, wait"
 )
 
-// A headerSet holds the headers of each kind of call with one token. It never changes.
+// A headerSet holds the header lines that every request has with one token. It never changes.
 type headerSet struct {
-	token  string
-	byKind [3]http.Header
+	token string
+	lines string
 }
 
 // A tokenSource keeps the headers up to date with the token's file, if there is one.
@@ -94,27 +93,12 @@ func (s *tokenSource) reload(isNeeded bool) *headerSet {
 }
 
 func (s *tokenSource) use(token string) {
-	direct := http.Header{
-		"Content-Type": {"application/json"},
-		"User-Agent":   {"tollgate-go/" + version},
-		withdrawHeader: {"if-direct"},
-		"Connection":   {"keep-alive, tollgate"}, // shows the node that there is no HTTP proxy, which would change it
-		// After a stall of nearly the timeout, a node responds with 408, because an admission could cross the close.
-		maxStallHeader: {fmt.Sprint(s.timeout.Milliseconds() * 4 / 5)},
-	}
+	// The Connection header shows the node that there is no HTTP proxy, which would change it.
+	lines := "User-Agent: tollgate-go/" + version + "\r\n" + withdrawHeader + ": if-direct\r\nConnection: keep-alive, tollgate\r\n"
 	if token != "" {
-		direct.Set("Authorization", "Bearer "+token)
+		lines += "Authorization: Bearer " + token + "\r\n"
 	}
-	middleware := withHeader(withHeader(direct, readingHeader, serveMuxReading), reportHeader, "refund")
-	middleware.Set(supportsHeader, supportsLeaseAndWait)
-	batch := withHeader(direct, "Content-Type", batchType)
-	s.headers.Store(&headerSet{token, [...]http.Header{directCall: direct, middlewareCall: middleware, batchCall: batch}})
-}
-
-func withHeader(header http.Header, name, value string) http.Header {
-	header = header.Clone()
-	header.Set(name, value)
-	return header
+	s.headers.Store(&headerSet{token, lines})
 }
 
 // parseToken returns the only line, or else the first that is neither blank nor a comment. An error omits the text.

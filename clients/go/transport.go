@@ -3,13 +3,12 @@ package tollgate
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
-	"net/http/httptrace"
 	"os"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -56,7 +55,7 @@ type call struct {
 	body       any
 	kind       kind
 	charged    string        // the limits that earlier limiters have applied to the request
-	supports   string        // for Tollgate-Supports, if that differs from the header of its kind
+	supports   string        // for Tollgate-Supports, if that differs from the default of its kind
 	maxWait    time.Duration // how long the node may still hold the response
 	waits      bool          // maxWait was not zero at first
 	isRepeat   bool          // an earlier attempt got no response
@@ -140,7 +139,7 @@ func (t *transport) isOff() bool { return t.nodes == nil }
 func (t *transport) close() {
 	for _, node := range t.nodes {
 		node.health.close()
-		node.pool.CloseIdleConnections()
+		node.pool.closeIdle()
 	}
 	for _, tally := range t.log.tallies {
 		tally.flush()
@@ -153,7 +152,7 @@ func (t *transport) post(ctx context.Context, call call) (*response, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	body, err := json.Marshal(call.body)
+	body, err := encode(call.body)
 	if err != nil {
 		return nil, &RequestError{Detail: err.Error(), Err: err}
 	}
@@ -232,32 +231,24 @@ func (t *transport) sendDetached(caller context.Context, call *call, body []byte
 // try makes one attempt. Unless it is a background call, which an older node may not know, it also reports the
 // unchecked requests and undelivered adjustments.
 func (t *transport) try(ctx context.Context, call *call, node *node, body []byte) (_ *response, isSent bool, _ error) {
-	pool := node.pool
+	var probed *conn
 	if call.needsProbe {
 		// Behind a balancer, only a response shows that a connection does not lead to the same stalled node.
 		reply := node.probe(ctx, probeConnections)
 		defer reply.close()
 		if reply.err != nil && reply.err != errOverloaded {
 			return nil, false, reply.err
-		} else if reply.conn != nil {
-			pool = node.poolOf(reply.conn)
 		}
+		probed = reply.conn
 	}
-	if call.waits && call.kind == middlewareCall {
-		var stop func() bool
-		ctx, stop = halfCloseOnCancel(ctx, t.timeout)
-		defer stop()
-	}
-	// A caller's trace hooks are in its context, so such an attempt is not shared.
-	isTraced := isTraced(ctx)
-	var a *attempt
-	if isTraced {
-		a = newAttempt(ctx)
-	} else if a, _ = t.attempts.Get().(*attempt); a == nil {
+	a, _ := t.attempts.Get().(*attempt)
+	if a == nil {
 		a = newAttempt(context.Background())
 	}
 	detach := func() bool { return true }
-	if ctx.Done() != nil {
+	if call.waits && call.kind == middlewareCall {
+		detach = context.AfterFunc(ctx, func() { a.withdraw(t.timeout) })
+	} else if ctx.Done() != nil {
 		detach = context.AfterFunc(ctx, a.cancel)
 	}
 	a.start(call, node, t.nodes)
@@ -266,7 +257,8 @@ func (t *transport) try(ctx context.Context, call *call, node *node, body []byte
 		unchecked, undelivered = takeCount(&t.unchecked), takeCount(&t.undelivered)
 	}
 	headers := t.token.current()
-	response, err := node.post(pool, a, call, call.header(headers, unchecked, undelivered), body)
+	a.request = node.appendRequest(a.request[:0], call, headers, unchecked, undelivered, body)
+	response, err := node.post(a, probed, a.request)
 	if err != nil || !response.hasTakenCounts() {
 		t.unchecked.Add(unchecked)
 		t.undelivered.Add(undelivered)
@@ -276,7 +268,7 @@ func (t *transport) try(ctx context.Context, call *call, node *node, body []byte
 	}
 	// In TLS 1.3 a server rejects a client certificate after the request was written, and reads none of it.
 	isSent = a.sent.Load() && (err == nil || !isTLSFailure(err))
-	if wasPrompt := a.timer.Stop(); detach() && wasPrompt && err == nil && !isTraced {
+	if wasPrompt := a.timer.Stop(); detach() && wasPrompt && err == nil {
 		t.attempts.Put(a)
 	} else {
 		a.cancel()
@@ -293,28 +285,29 @@ func (t *transport) try(ctx context.Context, call *call, node *node, body []byte
 	return response, isSent, nil
 }
 
-func (c *call) header(headers *headerSet, unchecked, undelivered int64) http.Header {
-	header := headers.byKind[c.kind]
-	if unchecked > 0 {
-		header = withHeader(header, "Tollgate-Unchecked", fmt.Sprint(unchecked))
+// appendRest writes what a call has both alone and in a batch: its own headers, and its body.
+func (c *call) appendRest(b, body []byte) []byte {
+	supports := c.supports
+	if c.kind == middlewareCall {
+		b = appendHeader(appendHeader(b, readingHeader, serveMuxReading), reportHeader, "refund")
+		supports = cmp.Or(supports, supportsLeaseAndWait)
 	}
-	if undelivered > 0 {
-		header = withHeader(header, "Tollgate-Undelivered", fmt.Sprint(undelivered))
+	if supports != "" {
+		b = appendHeader(b, supportsHeader, supports)
 	}
 	if c.charged != "" {
-		header = withHeader(header, chargedHeader, c.charged)
+		b = appendHeader(b, chargedHeader, c.charged)
 	}
-	if c.supports != "" {
-		header = withHeader(header, supportsHeader, c.supports)
-	}
-	if c.isResent {
-		header = header.Clone()
-		header.Del(maxStallHeader)
-	}
-	return header
+	return append(append(appendCount(b, "Content-Length", int64(len(body))), "\r\n"...), body...)
 }
 
-func isTraced(ctx context.Context) bool { return httptrace.ContextClientTrace(ctx) != nil }
+func appendHeader(b []byte, name, value string) []byte {
+	return append(append(append(append(b, name...), ": "...), value...), "\r\n"...)
+}
+
+func appendCount(b []byte, name string, count int64) []byte {
+	return append(strconv.AppendInt(append(append(b, name...), ": "...), count, 10), "\r\n"...)
+}
 
 func takeCount(count *atomic.Int64) int64 {
 	for {

@@ -7,7 +7,6 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
-	"net/http/httptrace"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -302,14 +301,4 @@ func TestTimeInTheQueueDoesNotFailOpen(t *testing.T) {
 	if counts["refused"] < cap(outcomes)-64 {
 		t.Errorf("outcomes = %v, want a refusal of every queued call", counts)
 	}
-}
-
-func TestTraceHooksSeeOnlyTheirOwnCall(t *testing.T) {
-	client := connect(t, serve(t, respondWith(`{"allowed": true, "limits": []}`)))
-	var calls atomic.Int64
-	traced := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GetConn: func(string) { calls.Add(1) }})
-	for _, caller := range []context.Context{ctx, traced, ctx} {
-		must(client.Check(caller, hourly(1)))
-	}
-	equal(t, "traced calls", calls.Load(), 1)
 }

@@ -2,10 +2,6 @@ package tollgate
 
 import (
 	"context"
-	"errors"
-	"net"
-	"net/http/httptrace"
-	"sync"
 	"time"
 )
 
@@ -29,49 +25,4 @@ func (c *Client) awaitTurn(ctx context.Context, check call, maxWait time.Duratio
 	}
 	check.maxWait, check.undo = maxWait, nil
 	return c.decide(ctx, check)
-}
-
-// halfCloseOnCancel returns the context for one attempt. When caller ends, the attempt closes only the sending half of
-// its connection. That withdraws the check, and an admission that has crossed the close can still be read for grace.
-func halfCloseOnCancel(caller context.Context, grace time.Duration) (_ context.Context, stop func() bool) {
-	var mu sync.Mutex
-	var conn net.Conn // nil until the attempt has one
-	hasResponse := false
-	ctx, cancel := context.WithCancel(context.WithoutCancel(caller))
-	stop = context.AfterFunc(caller, func() {
-		mu.Lock()
-		defer mu.Unlock()
-		if hasResponse || closeWrite(conn) == nil {
-			time.AfterFunc(grace, cancel)
-		} else {
-			cancel()
-		}
-	})
-	return httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
-		GotConn: func(info httptrace.GotConnInfo) {
-			mu.Lock()
-			defer mu.Unlock()
-			if conn = info.Conn; caller.Err() != nil {
-				cancel()
-			}
-		},
-		// Another call may soon have the connection.
-		GotFirstResponseByte: func() {
-			mu.Lock()
-			defer mu.Unlock()
-			hasResponse = true
-		},
-	}), stop
-}
-
-func closeWrite(conn net.Conn) error {
-	switch conn := conn.(type) {
-	case *httpConn:
-		return closeWrite(conn.Conn)
-	case *countedConn:
-		return closeWrite(conn.Conn)
-	case interface{ CloseWrite() error }:
-		return conn.CloseWrite()
-	}
-	return errors.ErrUnsupported
 }
