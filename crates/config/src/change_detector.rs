@@ -9,14 +9,18 @@
 
 use std::{
     cell::RefCell,
-    fs::{self, File, Metadata},
+    ffi::OsStr,
+    fs::{self, Metadata},
     io,
-    os::unix::fs::MetadataExt as _,
+    os::{
+        fd::{AsFd as _, BorrowedFd},
+        unix::fs::MetadataExt as _,
+    },
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{CWD, Mode, OFlags};
 
 /// The longest tick of a file system's timestamps, which is FAT's.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -61,13 +65,26 @@ impl ChangeDetector {
         let (Some(versions), true) = (&self.versions, self.is_settled) else {
             return false;
         };
-        versions.iter().all(|(path, version)| {
-            // NFS may answer `stat` from its cache until the file is opened. A pipe in its place must not block.
-            let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-            let file = rustix::fs::open(path, flags, Mode::empty());
-            file.is_ok_and(|file| Version::of(File::from(file).metadata()) == Some(*version))
-        })
+        let mut folders = versions.chunk_by(|(one, _), (next, _)| one.parent() == next.parent());
+        folders.all(|files| are_unchanged(files).unwrap_or(false))
     }
+}
+
+/// Looks the files of one folder up from that folder, so that its path is walked only once.
+fn are_unchanged(files: &[(PathBuf, Version)]) -> Option<bool> {
+    let (first, version) = files.first()?;
+    if files.len() == 1 {
+        return Some(Version::fresh(CWD, first.as_os_str())? == *version);
+    }
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let parent = Path::new(".").join(first.parent()?);
+    let folder = rustix::fs::open(parent, flags, Mode::empty()).ok()?;
+    let current = |path: &Path| Version::fresh(folder.as_fd(), path.file_name()?);
+    Some(
+        files
+            .iter()
+            .all(|(path, version)| current(path) == Some(*version)),
+    )
 }
 
 /// Calls `read`, whose result must depend only on the file or folder at `path`.
@@ -110,6 +127,29 @@ impl Version {
             modified: (metadata.mtime(), metadata.mtime_nsec()),
             changed: (metadata.ctime(), metadata.ctime_nsec()),
         })
+    }
+
+    /// NFS may answer a plain `stat` from its cache.
+    #[cfg(target_os = "linux")]
+    fn fresh(folder: BorrowedFd<'_>, name: &OsStr) -> Option<Self> {
+        use rustix::fs::{AtFlags, StatxFlags, makedev, statx};
+        let wanted = StatxFlags::INO | StatxFlags::SIZE | StatxFlags::MTIME | StatxFlags::CTIME;
+        let found = statx(folder, name, AtFlags::STATX_FORCE_SYNC, wanted).ok()?;
+        Some(Self {
+            device: makedev(found.stx_dev_major, found.stx_dev_minor),
+            inode: found.stx_ino,
+            length: found.stx_size,
+            modified: (found.stx_mtime.tv_sec, found.stx_mtime.tv_nsec.into()),
+            changed: (found.stx_ctime.tv_sec, found.stx_ctime.tv_nsec.into()),
+        })
+    }
+
+    /// NFS may answer `stat` from its cache until the file is opened. A pipe in its place must not block.
+    #[cfg(not(target_os = "linux"))]
+    fn fresh(folder: BorrowedFd<'_>, name: &OsStr) -> Option<Self> {
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = rustix::fs::openat(folder, name, flags, Mode::empty()).ok()?;
+        Self::of(fs::File::from(file).metadata())
     }
 }
 
