@@ -104,6 +104,7 @@ pub struct Membership {
     peers: BTreeMap<NodeId, Peer>,
     placement: Arc<Placement>,
     is_placement_stale: bool,
+    offered_placement: Option<Arc<Placement>>,
     /// Whether [`Change::MembersFull`] has been emitted since there was last room.
     is_full_reported: bool,
     changes: VecDeque<Change>,
@@ -140,6 +141,7 @@ impl Membership {
             own,
             peers: BTreeMap::new(),
             placement: Arc::new(Placement::new(&[])),
+            offered_placement: None,
             is_placement_stale: true,
             is_full_reported: false,
             changes: VecDeque::new(),
@@ -255,6 +257,22 @@ impl Membership {
         (fingerprint != before).then_some(Change::PlacementChanged { fingerprint })
     }
 
+    /// The computation that [`poll_change`](Self::poll_change) would do next, for a caller that runs it on another
+    /// thread. It returns `None` if the placement stays the same.
+    #[must_use]
+    pub fn placement_job(&self) -> Option<impl FnOnce() -> Option<Placement> + Send + use<>> {
+        self.is_placement_stale.then(|| {
+            let current = self.placement();
+            let members: Vec<_> = self.members().map(|it| it.identity.clone()).collect();
+            move || current.updated_for(&Vec::from_iter(&members))
+        })
+    }
+
+    /// Takes the result of that job. If the members have changed again, the next placement is derived from it.
+    pub fn offer_placement(&mut self, placement: Placement) {
+        self.offered_placement = Some(Arc::new(placement));
+    }
+
     /// The current placement. It changes only when [`poll_change`](Self::poll_change) rebuilds it.
     #[must_use]
     pub fn placement(&self) -> Arc<Placement> {
@@ -333,6 +351,9 @@ impl Membership {
 
     fn rebuild_placement(&mut self) {
         self.is_placement_stale = false;
+        if let Some(offered) = self.offered_placement.take() {
+            self.placement = offered;
+        }
         let members: Vec<_> = self.members().map(|it| it.identity).collect();
         if let Some(placement) = self.placement.updated_for(&members) {
             self.placement = Arc::new(placement);

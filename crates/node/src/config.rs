@@ -82,18 +82,18 @@ pub struct Surroundings {
     pub runtime: Arc<dyn quinn::Runtime>,
     /// The seed of the node's random number generators.
     pub seed: u64,
-    /// Where the control task runs.
-    pub control: ControlHost,
+    /// Where work runs that would delay checks.
+    pub blocking: BlockingHost,
     /// Looks up the names of seeds.
     pub resolver: Arc<dyn Resolve>,
     /// Receives the spans of traced checks. If it is `None`, no spans are created.
     pub spans: Option<mpsc::Sender<Span>>,
 }
 
-/// Where the control task (gossip and membership) runs.
+/// Where a node writes to its disk and computes placements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ControlHost {
-    /// On its own thread, so that checks cannot delay it.
+pub enum BlockingHost {
+    /// On other threads, so that checks do not wait.
     OwnThread,
     /// On the runtime that starts the node, as in the simulator.
     Shared,

@@ -22,7 +22,7 @@ use std::sync::{
 };
 
 use tollgate_cluster::{Cause, SlotStates, StallWatch};
-use tollgate_limit::{CounterRequest, Nanos, Rule};
+use tollgate_limit::{CounterKind, CounterRequest, Nanos, Rule, Series};
 
 use self::cause_counts::CauseCounts;
 pub(crate) use self::token_flags::TokenFlags;
@@ -163,6 +163,12 @@ impl Degradation {
     /// these counters, and the node accepts the risk of a second refund.
     pub(crate) fn is_receipt_rule(&self, rule: &Rule) -> bool {
         self.receipt_rules.get().is_some_and(|it| it.contains(rule))
+    }
+
+    /// Whether a series marks a receipt as used.
+    pub(crate) fn is_claim(&self, series: &Series) -> bool {
+        let mut rules = self.receipt_rules.get().into_iter().flatten();
+        rules.any(|rule| series.counter == CounterKind::Charges(rule.algorithm))
     }
 
     /// Whether a running node is sending the cluster the counts that it saved before a restart.

@@ -37,7 +37,6 @@ use std::{
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use quinn::{Connection, ConnectionError, SendStream};
-use thiserror::Error;
 use tokio::sync::{mpsc, oneshot};
 use tollgate_limit::{Nanos, NodeId};
 use tollgate_wire::identity::Identity;
@@ -53,7 +52,7 @@ use self::{
     publisher::Published,
 };
 use crate::{
-    config::{ControlHost, NodeConfig, Surroundings},
+    config::{NodeConfig, Surroundings},
     transport::{DialError, NodeConnection, Transport},
     view::{View, ViewStamp},
     watch,
@@ -81,6 +80,11 @@ pub trait LastHeard: Send + Sync + 'static {
         None
     }
 
+    /// Whether any peer has left a request unanswered for longer than its distance explains.
+    fn has_silent_peer(&self) -> bool {
+        false
+    }
+
     /// The time to add to failure detection timeouts because the data plane, which also carries
     /// gossip's packets, is running late.
     fn slack(&self) -> Nanos {
@@ -104,7 +108,7 @@ pub struct ControlStart<'a> {
     pub transport: Arc<Transport>,
     /// Accepted gossip connections.
     pub accepted: mpsc::Receiver<NodeConnection>,
-    /// The clock, the random seed, the DNS resolver, and where the control task runs.
+    /// The clock, the random seed, the DNS resolver, and where placements are computed.
     pub surroundings: &'a Surroundings,
     /// The data plane's evidence about peers.
     pub last_heard: Arc<dyn LastHeard>,
@@ -117,11 +121,6 @@ impl std::fmt::Debug for ControlStart<'_> {
             .finish_non_exhaustive()
     }
 }
-
-/// The control task's thread or runtime could not be created.
-#[derive(Debug, Error)]
-#[error("control cannot be started")]
-pub struct ControlError(#[from] std::io::Error);
 
 /// A handle to the control task. When the last one is dropped, the task stops without notifying its peers.
 #[derive(Clone, Debug)]
@@ -154,11 +153,8 @@ impl Introductions {
 }
 
 impl Control {
-    /// Starts the control task, on its own thread or on the current runtime.
-    ///
-    /// # Errors
-    /// [`ControlError`]: nothing was started.
-    pub fn start(start: ControlStart<'_>) -> Result<Self, ControlError> {
+    /// Starts the control task, on the current runtime.
+    pub fn start(start: ControlStart<'_>) -> Self {
         Self::start_with(start, None, false)
     }
 
@@ -168,8 +164,7 @@ impl Control {
         start: ControlStart<'_>,
         dns_ttl: Option<Duration>,
         was_active: bool,
-    ) -> Result<Self, ControlError> {
-        let host = start.surroundings.control;
+    ) -> Self {
         let tasks = start.transport.activity.tasks.clone();
         let (commands_tx, commands) = mpsc::channel(COMMAND_QUEUE);
         let new_ip = watch::Sender::new(start.identity.address().ip());
@@ -178,26 +173,12 @@ impl Control {
         if was_active {
             driver.skip_dns_wait();
         }
-        let membership = tasks.watch("membership", driver.run());
-        match host {
-            ControlHost::Shared => {
-                tokio::spawn(membership);
-            }
-            ControlHost::OwnThread => {
-                let runtime = tokio::runtime::Builder::new_current_thread()
-                    .enable_all()
-                    .build()?;
-                let run = move || runtime.block_on(membership);
-                std::thread::Builder::new()
-                    .name("tollgate-control".to_owned())
-                    .spawn(run)?;
-            }
-        }
-        Ok(Self {
+        tokio::spawn(tasks.watch("membership", driver.run()));
+        Self {
             published,
             commands: commands_tx,
             new_ip,
-        })
+        }
     }
 
     /// The cluster as this node sees it now.

@@ -5,7 +5,7 @@
 //! The caller supplies the clock, randomness, socket and DNS resolver ([`Surroundings`]), so the same code runs
 //! in production and in the simulator. Front ends such as HTTP live elsewhere and use a [`Node`].
 //!
-//! The control plane (`gossip`) is one task, on its own thread in production. It owns the membership and
+//! The control plane (`gossip`) is one task. It owns the membership and
 //! publishes a [`View`]. Checks run in the data plane, which reads that view and never waits for the task.
 //!
 //! Each module imports only from the layers below it:
@@ -66,7 +66,7 @@ pub use self::{
     adjustments::{Actions, CorrectionObserver, CounterReading, CounterUnreachable},
     clock::{Clock, ClockExcursion, TokioClock},
     config::{
-        Clients, ControlHost, InlineLimits, NodeConfig, PeerTimeout, Seed, Surroundings, Timeouts,
+        BlockingHost, Clients, InlineLimits, NodeConfig, PeerTimeout, Seed, Surroundings, Timeouts,
     },
     credentials::RoleError,
     direct_counters::DirectCounters,

@@ -17,6 +17,7 @@
 //!
 //! [`Degradation`] decides whether a decision is degraded.
 
+mod followers;
 mod handoff_driver;
 mod handoff_pacing;
 mod order_queue;
@@ -43,11 +44,11 @@ use tollgate_store::{Slots, Store, StoreConfig};
 use tollgate_wire::{identity::BootId, peer::Attribution};
 
 pub use self::silent_seeds::{FORMER_PEERS_WAIT, id_of_address};
+pub(crate) use self::{followers::FollowerStream, order_queue::OrderQueue};
 use self::{
     handoff_driver::HandoffDriver, owed::OwedCounts, replicator::Replicator,
     silent_seeds::SilentSeeds, token_driver::TokenDriver,
 };
-pub(crate) use self::{order_queue::OrderQueue, replicator::FollowerStream};
 use crate::{
     activity::Activity,
     adjustments::{

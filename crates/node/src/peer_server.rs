@@ -194,6 +194,7 @@ async fn serve_stream(
         out.clear();
         let kind = stream.handle_batch(server, now, &mut frames, &mut out)?;
         if !out.is_empty() {
+            server.local.replicator.release_to(peer);
             send.write_all(&out)
                 .await
                 .map_err(|_closed| StreamError::Ended)?;

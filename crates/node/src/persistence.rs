@@ -30,11 +30,11 @@ use std::{io, path::PathBuf, pin::Pin, sync::Arc, time::Duration};
 
 use tollgate_wire::peer::StateEntry;
 
+pub(crate) use self::persister::Persister;
 pub use self::replay::Replay;
-pub(crate) use self::{persister::Persister, writer::JOURNAL_LAG};
-use crate::config::ControlHost;
+use crate::config::BlockingHost;
 
-/// A durable log of blocks. With [`ControlHost::OwnThread`] it gets a thread and may block.
+/// A durable log of blocks. With [`BlockingHost::OwnThread`] it gets a thread and may block.
 pub trait Storage: Send + Sync + std::fmt::Debug + 'static {
     /// Applies the stored blocks to `replay`, oldest first. Called only for [`Persistence::deferred`], before any other
     /// method, and again after a failure.
@@ -93,7 +93,7 @@ pub struct Persistence {
     pub storage: Box<dyn Storage>,
     /// The contents of the storage when the process started.
     pub replay: Replay,
-    /// The longest that a change waits for its write to start; at least 300 ms.
+    /// The longest that a change waits for its write to start; at least 100 ms.
     pub interval: Duration,
     /// Counters with shorter windows are not saved; at least 2 s.
     pub min_window: Duration,
@@ -150,12 +150,12 @@ impl SavedOperatorState {
 
 /// Runs a task that writes to a [`Storage`].
 pub(crate) fn spawn_writer(
-    host: ControlHost,
+    host: BlockingHost,
     run: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
     match host {
-        ControlHost::Shared => drop(crate::task::spawn_boxed(run)),
-        ControlHost::OwnThread => {
+        BlockingHost::Shared => drop(crate::task::spawn_boxed(run)),
+        BlockingHost::OwnThread => {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_time()
                 .build()?;

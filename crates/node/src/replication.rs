@@ -79,6 +79,7 @@ impl ReplicationDriver {
 
     /// Queues changes and backfills for sending, with `buffer` as scratch space. Returns whether more changes wait.
     pub(crate) fn send(&self, local: &LocalNode, buffer: &mut Vec<Series>) -> bool {
+        local.replicator.release_overdue(local.clock.now());
         let has_more = Self::publish_changes(local, buffer);
         self.send_backfills(local);
         has_more
@@ -86,10 +87,13 @@ impl ReplicationDriver {
 
     /// Queues changed counters for the peers that replicate them. Returns whether more are waiting.
     fn publish_changes(local: &LocalNode, series: &mut Vec<Series>) -> bool {
+        let is_claim = |series: &Series| local.degradation.is_claim(series);
         for _ in 0..MAX_BATCHES {
             let (store, now) = (&local.store, local.clock.now());
             series.clear();
-            let has_more = local.replicator.publish_due(store, now, BATCH_SIZE, series);
+            let has_more = local
+                .replicator
+                .publish_due(store, now, BATCH_SIZE, is_claim, series);
             if !series.is_empty() {
                 // A change in a slot that this node does not decide may be unknown to the owner, so schedule a backfill.
                 // A needless backfill is harmless, because merging the same counts twice changes nothing.

@@ -31,5 +31,5 @@ mod store;
 
 pub use self::store::{
     ClusterState, LimitMemory, MIN_REPLICATED_WINDOW, RECEIPT_CLOCK_SKEW, RECEIPT_LIFETIMES,
-    ReceiptMemory, SEND_AFTER, Slots, Store, StoreConfig, StoreStats, is_packed_receipts,
+    ReceiptMemory, Rounds, SEND_AFTER, Slots, Store, StoreConfig, StoreStats, is_packed_receipts,
 };

@@ -75,7 +75,7 @@ pub use self::{
     accounts::LimitMemory,
     compaction::ClusterState,
     open_slots::Slots,
-    replication::urgency::{MIN_REPLICATED_WINDOW, SEND_AFTER},
+    replication::urgency::{MIN_REPLICATED_WINDOW, Rounds, SEND_AFTER},
     used_receipts::{RECEIPT_CLOCK_SKEW, RECEIPT_LIFETIMES, ReceiptMemory, is_packed_receipts},
 };
 use self::{

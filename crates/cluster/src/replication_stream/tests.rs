@@ -63,6 +63,7 @@ fn in_sync(slots: &SlotSet, from: &Store, to: &Store) -> ReplicationSender {
 }
 
 fn pump(sender: &mut ReplicationSender, now: Nanos, store: &Store) {
+    store.end_round(now);
     let mut series = Vec::new();
     while store.take_due(now, 1_024, &mut series) {}
     sender.handle_changed(now, &series);
@@ -258,6 +259,7 @@ fn a_queued_series_ages_while_it_waits() {
     let mut sender = in_sync(&slots([1]), &owner, &standby);
     assert!(charge(&owner, at(1), key_in(1, 1), 10));
     let mut series = Vec::new();
+    owner.end_round(at(300));
     owner.take_due(at(300), 10, &mut series);
     sender.handle_changed(at(300), &series);
     let exported = series[0].clock;

@@ -22,6 +22,7 @@ use std::net::IpAddr;
 use rand::{SeedableRng as _, rngs::StdRng};
 use tokio::{
     sync::{mpsc, oneshot},
+    task::spawn_blocking,
     time::sleep_until,
 };
 use tollgate_cluster::cluster_fingerprint;
@@ -36,7 +37,7 @@ use super::{
 };
 use crate::{
     clock::{Clock as _, TokioClock},
-    config::Surroundings,
+    config::{BlockingHost, Surroundings},
     transport::{NodeConnection, close::CloseCode},
     view::ViewStamp,
     watch,
@@ -47,13 +48,14 @@ const EVENT_QUEUE: usize = 1_024;
 /// The most events that are handled before the timers run.
 const EVENT_BATCH: usize = 256;
 /// The gossip event loop's longest sleep, so that it measures its own lateness at least this often.
-const HEARTBEAT: Nanos = Nanos::from_millis(500);
+const HEARTBEAT: Nanos = Nanos::from_millis(1_000);
 /// How many times a departure is announced.
 const DEPARTURE_ANNOUNCEMENTS: u32 = 4;
 const DEPARTURE_INTERVAL: Nanos = Nanos::from_millis(100);
 
 pub(super) struct Driver {
     clock: TokioClock,
+    host: BlockingHost,
     commands: mpsc::Receiver<Command>,
     new_ip: watch::Receiver<IpAddr>,
     accepted: mpsc::Receiver<NodeConnection>,
@@ -63,6 +65,8 @@ pub(super) struct Driver {
     publisher: Publisher,
     /// The last view for which this node, while joining, has received the counters of the keys that it will own.
     counters_received_for: Option<ViewStamp>,
+    /// Signalled once a view shows that this node is leaving.
+    leave_caller: Option<oneshot::Sender<()>>,
     departure: Option<Departure>,
     is_stopped: bool,
 }
@@ -112,6 +116,7 @@ impl Driver {
         let (publisher, published) = Publisher::new(&local.membership);
         let driver = Self {
             clock: clock.clone(),
+            host: start.surroundings.blocking,
             commands,
             new_ip,
             accepted: start.accepted,
@@ -120,6 +125,7 @@ impl Driver {
             member_sync: MemberSync::new(fingerprint, start.transport, events_tx),
             publisher,
             counters_received_for: None,
+            leave_caller: None,
             departure: None,
             is_stopped: false,
         };
@@ -153,14 +159,19 @@ impl Driver {
                 tokio::time::sleep(span).await;
             }
             now = self.clock.now();
-            self.rejoin_if_stalled(now, deadline, patience);
+            self.rejoin_if_stalled(now, deadline, patience).await;
             if matches!(wake, Wake::Abandoned) {
                 break;
             }
             self.handle(now, wake);
             self.handle_queued_events(now);
             self.run_timers(now);
-            self.publish_and_activate(now);
+            self.publish_and_activate(now).await;
+            if let Some(done) = self.leave_caller.take()
+                && done.send(()).is_err()
+            {
+                tracing::debug!("the caller of leave was cancelled");
+            }
         }
         tracing::info!(node_id = %self.local.identity().node, "control has ended");
     }
@@ -189,7 +200,7 @@ impl Driver {
     }
 
     /// Records how late the loop woke up, and rejoins the cluster if peers would not have waited that long.
-    fn rejoin_if_stalled(&mut self, now: Nanos, deadline: Nanos, patience: Nanos) {
+    async fn rejoin_if_stalled(&mut self, now: Nanos, deadline: Nanos, patience: Nanos) {
         let late = now.saturating_sub(deadline);
         self.local.record_lateness(now, late);
         if late > self.local.swim.suspicion_timeout().saturating_add(patience) {
@@ -199,7 +210,7 @@ impl Driver {
                  more CPU"
             );
             self.local.rejoin(now, "paused");
-            self.publish_and_activate(now);
+            self.publish_and_activate(now).await;
         }
     }
 
@@ -250,7 +261,7 @@ impl Driver {
             }
             Command::Share(connection, kind) => self.local.pool.add_as(now, connection, kind),
             Command::CountersReceived(view) => self.counters_received_for = Some(view),
-            Command::StartLeaving(done) => self.start_leaving(now, done),
+            Command::StartLeaving(done) => self.start_leaving(done),
             Command::Depart(done) => self.start_departure(now, done),
             #[cfg(test)]
             Command::Stall(_) => {}
@@ -266,19 +277,19 @@ impl Driver {
     }
 
     /// Publishes pending changes, and activates this node once it has finished joining.
-    fn publish_and_activate(&mut self, now: Nanos) {
+    async fn publish_and_activate(&mut self, now: Nanos) {
         // Publish first, because the received counters must match the latest view.
-        self.publish(now);
+        self.publish(now).await;
         if self.has_counters_for_latest_view() {
             discovery_events::handle_counters_received(&mut self.local, now);
         }
         if discovery_events::is_ready_to_activate(&self.local) {
             self.local.activate(now);
-            self.publish(now);
+            self.publish(now).await;
         }
     }
 
-    fn publish(&mut self, now: Nanos) {
+    async fn publish(&mut self, now: Nanos) {
         self.local.update_membership(now);
         if self.local.take_identity_changed() {
             self.publisher.expedite();
@@ -290,6 +301,14 @@ impl Driver {
             false => congestion.task_backoff(),
         };
         let interval = coalescing_interval(backoff, self.local.slack(now));
+        // For many new members this takes longer than a check may wait.
+        if self.host == BlockingHost::OwnThread
+            && self.publisher.is_due(now, interval)
+            && let Some(place) = self.local.membership.placement_job()
+            && let Ok(Some(placement)) = spawn_blocking(place).await
+        {
+            self.local.membership.offer_placement(placement);
+        }
         self.publisher
             .publish_if_due(now, &mut self.local.membership, interval);
     }
@@ -303,12 +322,9 @@ impl Driver {
     }
 
     /// The first step of a shutdown. The node then hands its counters to their next owners.
-    fn start_leaving(&mut self, now: Nanos, done: oneshot::Sender<()>) {
+    fn start_leaving(&mut self, done: oneshot::Sender<()>) {
         self.local.start_leaving();
-        self.publish_and_activate(now);
-        if done.send(()).is_err() {
-            tracing::debug!("the caller of leave was cancelled");
-        }
+        self.leave_caller = Some(done);
     }
 
     /// The second step of a shutdown, after the handoff.

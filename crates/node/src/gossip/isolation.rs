@@ -14,9 +14,9 @@ use std::collections::VecDeque;
 use tollgate_limit::Nanos;
 use tollgate_wire::identity::Identity;
 
-/// After this long without gossip (two probes), a node may be isolated, so it tells no peer that a
+/// After this long without gossip (two probes and a rest), a node may be isolated, so it tells no peer that a
 /// member is down.
-const ISOLATED_AFTER: Nanos = Nanos::from_millis(1_000);
+const ISOLATED_AFTER: Nanos = Nanos::from_millis(1_500);
 /// The most members in `marked_down`. The oldest is dropped first.
 const MAX_MARKED_DOWN: usize = 1_024;
 

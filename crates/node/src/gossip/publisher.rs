@@ -83,6 +83,11 @@ impl Publisher {
         self.published_at = None;
     }
 
+    /// Whether [`publish_if_due`](Self::publish_if_due) would publish a change.
+    pub(super) fn is_due(&self, now: Nanos, interval: Option<Nanos>) -> bool {
+        self.next_view_at(interval).is_none_or(|at| at <= now)
+    }
+
     /// Logs and publishes the membership's changes, unless the last view is younger than `interval`.
     pub(super) fn publish_if_due(
         &mut self,
@@ -91,7 +96,7 @@ impl Publisher {
         interval: Option<Nanos>,
     ) {
         self.coalescing_until = self.next_view_at(interval);
-        if self.coalescing_until.is_some_and(|until| now < until) {
+        if !self.is_due(now, interval) {
             return;
         }
         self.coalescing_until = None;

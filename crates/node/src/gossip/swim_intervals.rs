@@ -14,8 +14,10 @@ use tollgate_limit::Nanos;
 
 use super::identity::Gossiped;
 
-/// The time between probes, which go to the members in turn.
+/// The time between probes, which go to the members in turn, while any peer is silent.
 pub(super) const PROBE_PERIOD: Duration = Duration::from_millis(500);
+/// What an acknowledged probe adds to that time otherwise. A healthy cluster thus probes once a second.
+pub(super) const PROBE_REST: Nanos = Nanos::from_millis(500);
 /// How long to wait for a direct ack before probing indirectly.
 pub(super) const PROBE_RTT: Duration = Duration::from_millis(150);
 /// How often updates are gossiped, and to how many members.
@@ -114,6 +116,17 @@ impl Timers {
         self.heap
             .retain(|Reverse(pending)| pending.number != number);
         Some(timer)
+    }
+
+    /// Delays the next probe by [`PROBE_REST`].
+    pub(super) fn postpone_probe(&mut self) {
+        let mut timers = std::mem::take(&mut self.heap).into_vec();
+        for Reverse(pending) in &mut timers {
+            if matches!(pending.timer, Timer::ProbeRandomMember(_)) {
+                pending.at = pending.at.saturating_add(PROBE_REST);
+            }
+        }
+        self.heap = timers.into();
     }
 
     pub(super) fn pop_due(&mut self, now: Nanos) -> Option<Timer<Gossiped>> {

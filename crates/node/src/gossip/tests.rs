@@ -25,7 +25,7 @@ use super::{Control, ControlStart, first_identity};
 use crate::{
     certificates::Pem,
     clock::{Clock as _, TokioClock},
-    config::{Clients, ControlHost, InlineLimits, NodeConfig, Seed, Surroundings, Timeouts},
+    config::{BlockingHost, Clients, InlineLimits, NodeConfig, Seed, Surroundings, Timeouts},
     credentials::{Credentials, tests::TestCa},
     seeds::{Resolve, SystemResolver},
     transport::{ClientConnection, NodeConnection, Transport},
@@ -172,8 +172,7 @@ impl TestCluster {
                 let is_hearing = is_hearing.clone();
                 move |_: &NodeId| is_hearing.load(Ordering::SeqCst).then(|| clock.now())
             }),
-        })
-        .unwrap();
+        });
         let data_plane = tokio::spawn(report_warm(control.clone()));
         let kept = (accepted.peers, accepted.clients);
         Member {
@@ -214,7 +213,7 @@ impl TestCluster {
             socket: self.network.bind(address).unwrap(),
             runtime: Arc::new(quinn::TokioRuntime),
             seed: self.boots.get(),
-            control: ControlHost::Shared,
+            blocking: BlockingHost::Shared,
             resolver: Arc::new(SystemResolver),
             spans: None,
         }

@@ -20,10 +20,10 @@ use tollgate_wire::peer::Loss;
 use tracing::warn;
 
 use super::{Node, router::log_loss};
-use crate::{
-    clock::Clock as _, config::Seed, persistence::JOURNAL_LAG, transport::close::CloseCode,
-};
+use crate::{clock::Clock as _, config::Seed, transport::close::CloseCode};
 
+/// How long a node replicates its last changes before it starts to leave.
+const REPLICATION_PERIOD: Duration = Duration::from_millis(300);
 /// The longest wait for the handoff of all slots.
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(5);
 /// How much of that time the last node of a cluster waits for a replacement to join.
@@ -57,9 +57,11 @@ impl Node {
         // Mark the failover counts as finished, so that the keys' owners can merge them into their own counts.
         self.local.store.end_failovers(self.clock.now());
         if self.persister.is_some() && self.has_peers() {
-            // The peers presumably have disks too. Allow 0.3 s for this node's latest changes to reach them. If all
+            // The peers presumably have disks too. Allow time for this node's latest changes to reach them. If all
             // nodes are stopping at once, this is the last chance to get those changes onto a second disk.
-            sleep(JOURNAL_LAG.into()).await;
+            self.local.store.end_round(self.clock.now());
+            self.local.activity.mark_counter_changed();
+            sleep(REPLICATION_PERIOD).await;
         }
         let started = self.now_instant();
         drop(timeout(RESTORE_TIMEOUT, self.await_delayed_adjustments()).await);

@@ -130,15 +130,21 @@ impl Maintenance {
         }
         // A node without peers is stable as soon as it has restored its counters, so do not wait for a full run.
         self.cluster_state.update_if_alone(node, now);
-        node.local.store.gather_due(now);
         has_work_left |= node.replication.send(&node.local, &mut self.send_buffer);
 
         if has_counter_changed || !node.local.owed.backfills().is_all_acknowledged() {
             self.schedule.mark_busy(now);
         }
+        let held_until = node.local.replicator.held_until();
         match has_work_left {
             true => Some(now),
-            false => node.local.store.next_due(),
+            false => node
+                .local
+                .store
+                .next_due()
+                .into_iter()
+                .chain(held_until)
+                .min(),
         }
     }
 

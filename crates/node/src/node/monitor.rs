@@ -260,7 +260,8 @@ impl LastHeard for LinkEvidence {
         let now = self.clock.now();
         let routes = self.routes.load();
         if let Some(link) = routes.link_to(node)
-            && may_skip_routine_ping(&link.health(), routes.view.members.len(), now)
+            && link.health().silent_since.is_none()
+            && !self.activity.congestion().is_congested()
         {
             link.ping_if_due(now);
         }
@@ -269,6 +270,14 @@ impl LastHeard for LinkEvidence {
     fn silence(&self, node: &NodeId) -> Option<Nanos> {
         let health = self.routes.load().link_to(node)?.health();
         Some(health.silence(self.clock.now()))
+    }
+
+    fn has_silent_peer(&self) -> bool {
+        let (now, routes) = (self.clock.now(), self.routes.load());
+        let is_silent = |link: &Link| {
+            link.health().silence(now) > link.round_trip().saturating_add(PING_INTERVAL)
+        };
+        routes.links().any(|link| is_silent(link))
     }
 
     fn slack(&self) -> Nanos {
@@ -280,7 +289,8 @@ impl LastHeard for LinkEvidence {
 const DEGRADED_AFTER_REFUSAL: Nanos = Nanos::from_millis(1_500);
 /// How many other peers are pinged when a single one has stopped replying.
 const WITNESSES: usize = 4;
-/// The minimum time between routine pings. Overload lengthens it, up to [`PER_PEER_INTERVAL`].
+/// The minimum time between routine pings while a peer is late or its distance is unknown. Overload lengthens it, up to
+/// [`PER_PEER_INTERVAL`], which is also the time between them in a healthy cluster.
 const ROUTINE_INTERVAL: Nanos = Nanos::from_millis(200);
 /// A peer that was pinged within this time gets no routine ping, and none out of turn either.
 const PER_PEER_INTERVAL: Nanos = Nanos::from_millis(900);
@@ -303,7 +313,7 @@ const FETCH_INTERVAL: Nanos = Nanos::from_millis(1_500);
 ///
 /// - When a peer stops replying, others are pinged at once, to learn whether this node is the one that is cut off.
 /// - *Routine* pings go to one peer after another, and keep the measured round trips current. In a small cluster they
-///   are rare while the peers reply to gossip's probes, and a peer that misses a probe is pinged at once.
+///   are rare while the peers reply to gossip's probes. A peer that misses a probe is pinged at once.
 /// - A peer on a detour is pinged out of turn, since that path is in doubt.
 /// - A pong carries *fingerprints*: hashes of the peer's policies and of its placement. A peer whose last pong differed
 ///   from this node has *diverged*, and is asked again out of turn. For the placement, a sample suffices.
@@ -366,11 +376,14 @@ impl Pinger {
             }
         }
         if now >= self.next_routine {
-            let interval = slack.clamp(ROUTINE_INTERVAL, PER_PEER_INTERVAL);
+            let is_measuring = send_routine_pings(node, now, &routine);
+            let interval = match is_measuring || congestion.late > 0 {
+                true => slack.clamp(ROUTINE_INTERVAL, PER_PEER_INTERVAL),
+                false => PER_PEER_INTERVAL,
+            };
             self.next_routine = now
                 .saturating_add(interval)
                 .saturating_add(congestion.task_backoff());
-            send_routine_pings(node, now, &routine);
         }
         if now >= self.next_diverged {
             self.next_diverged = now
@@ -422,15 +435,20 @@ fn may_skip_routine_ping(health: &Health, peers: usize, now: Nanos) -> bool {
         && now < health.last_ping.saturating_add(HEALTHY_PEER_INTERVAL)
 }
 
-/// Pings the least recently pinged peer, and another whose round trip is unconfirmed or too long.
-fn send_routine_pings(node: &Node, now: Nanos, peers: &[&Peer<'_>]) {
-    let to_measure = peers.iter().skip(1).find(|peer| {
+/// Pings the least recently pinged peer, and another whose round trip is unconfirmed or too long. Returns whether
+/// either has such a round trip.
+fn send_routine_pings(node: &Node, now: Nanos, peers: &[&Peer<'_>]) -> bool {
+    let needs_measuring = |peer: &&&Peer<'_>| {
         let is_too_slow = || node.timeout_advice(peer.link.round_trip()).is_some();
         peer.health.round_trips.needs_sample() || is_too_slow()
-    });
+    };
+    let to_measure = peers.iter().skip(1).find(needs_measuring);
     for peer in peers.first().into_iter().chain(to_measure) {
         peer.link.ping(now);
     }
+    to_measure
+        .or(peers.first().filter(needs_measuring))
+        .is_some()
 }
 
 /// Once an active peer's reply is overdue, pings [`WITNESSES`] others. With two such peers this node may have

@@ -14,22 +14,20 @@
 //!
 //! The 50 ms timer also runs under light load, where it costs more than the checks. It is the heartbeat that reveals a
 //! stall: after a longer sleep, a node could miss one in which its standbys have admitted checks. A node without
-//! peers has no standby, so its timer has 200 ms, which is just enough to find each change before it is due.
+//! peers has no standby, so it only wakes at the end of each round of replication.
 
 use tokio::time::{sleep_until, timeout_at};
 use tollgate_cluster::PING_INTERVAL;
 use tollgate_limit::Nanos;
+use tollgate_store::Rounds;
 
 use crate::{clock::Clock as _, owner::LocalNode};
 
 const MIN_SLEEP: Nanos = Nanos::from_millis(5);
 const FULL_RUN_INTERVAL: Nanos = PING_INTERVAL;
 pub(super) const IDLE_FULL_RUN_INTERVAL: Nanos = Nanos::from_millis(500);
-/// After a counter has changed, the task runs at least every [`BUSY_INTERVAL`] for this long.
+/// After a counter has changed, the heartbeat runs for this long.
 const BUSY_FOR: Nanos = Nanos::from_millis(300);
-/// Changes become due at multiples of the same interval, so one wakeup serves both.
-const BUSY_INTERVAL: Nanos = Nanos::from_millis(50);
-const LONE_INTERVAL: Nanos = Nanos::from_millis(200);
 /// The checks that may wait for the next timed run. Under more load the task runs sooner, and so notices shorter stalls.
 const QUIET_CHECKS: i32 = 32;
 const LONE_QUIET_CHECKS: i32 = 128;
@@ -102,7 +100,7 @@ impl Schedule {
         if self.is_busy(now) {
             local.activity.expect_timed_run(self.quiet_checks());
         }
-        self.next_window(now, next_send)
+        self.next_window(now, local.store.rounds(), next_send)
     }
 
     pub(super) fn is_full_run_due(&self, now: Nanos) -> bool {
@@ -116,18 +114,18 @@ impl Schedule {
         })
     }
 
-    fn next_window(&self, now: Nanos, next_send: Option<Nanos>) -> WakeWindow {
+    fn next_window(&self, now: Nanos, rounds: Rounds, next_send: Option<Nanos>) -> WakeWindow {
         let mut deadline = self.next_full_run();
         if let Some(next_send) = next_send {
             deadline = deadline.min(next_send);
         }
         if self.is_busy(now) {
-            let interval = match self.has_peers {
-                true => BUSY_INTERVAL,
-                false => LONE_INTERVAL,
+            // Every round ends with a heartbeat, so one wakeup serves both.
+            let ticks = match self.has_peers {
+                true => Rounds::SHORTEST,
+                false => rounds,
             };
-            let tick = (now.as_nanos() + 1).next_multiple_of(interval.as_nanos());
-            deadline = deadline.min(Nanos::new(tick));
+            deadline = deadline.min(ticks.end(now));
         }
         let not_before = now.saturating_add(MIN_SLEEP);
         WakeWindow {
@@ -163,12 +161,16 @@ mod tests {
             let mut schedule = Schedule {
                 is_idle: true,
                 has_peers,
+                last_full_run: Nanos::from_millis(500),
                 ..Schedule::default()
             };
-            let now = Nanos::from_millis(10);
+            let now = Nanos::from_millis(510);
             schedule.mark_busy(now);
-            schedule.next_window(now, None).deadline.ceil_millis()
+            schedule
+                .next_window(now, Rounds::within(Nanos::MAX), None)
+                .deadline
+                .ceil_millis()
         });
-        assert_eq!(wakeups, [50, 200]);
+        assert_eq!(wakeups, [550, 950]);
     }
 }

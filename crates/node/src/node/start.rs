@@ -25,11 +25,11 @@ use crate::{
     adjustments::{Actions, Adjuster, router::AdjustmentRouter},
     check::{CheckContext, EntryNode},
     clock::{Clock as _, TokioClock},
-    config::{ControlHost, NodeConfig, Surroundings},
+    config::{BlockingHost, NodeConfig, Surroundings},
     credentials::Credentials,
     direct_counters::DirectCounters,
     fallback_counters::FallbackCounters,
-    gossip::{Control, ControlError, ControlStart, first_identity},
+    gossip::{Control, ControlStart, first_identity},
     link::Dialler,
     operator_state::OperatorState,
     owner::LocalNode,
@@ -53,9 +53,9 @@ pub enum StartError {
     /// The endpoint cannot be started.
     #[error(transparent)]
     Transport(#[from] TransportError),
-    /// The control task cannot be started.
-    #[error(transparent)]
-    Control(#[from] ControlError),
+    /// The system has refused a thread.
+    #[error("cannot start the threads that write to the disk")]
+    Threads(#[source] io::Error),
     /// One of the node's internal limits is invalid, which is a bug.
     #[error(transparent)]
     Limit(#[from] SpecError),
@@ -77,9 +77,9 @@ impl Node {
         let mut node = setup.build_node(boot, policies, network)?;
         node.statuses.set_credentials(&setup.credentials);
         if let Some(persistence) = setup.persistence {
-            let host = setup.surroundings.control;
+            let host = setup.surroundings.blocking;
             let persister = start_persistence(&node, persistence, host);
-            node.persister = Some(persister.map_err(ControlError::from)?);
+            node.persister = Some(persister.map_err(StartError::Threads)?);
         }
         node.track_traffic(&node.policies());
         let node = Arc::new(node);
@@ -184,7 +184,7 @@ impl NodeSetup {
             surroundings,
             last_heard: Arc::new(link_evidence),
         };
-        let control = Control::start_with(control_start, self.dns_ttl, self.was_active)?;
+        let control = Control::start_with(control_start, self.dns_ttl, self.was_active);
         let network = Network {
             transport,
             control,
@@ -325,7 +325,7 @@ impl SharedState {
 fn start_persistence(
     node: &Node,
     mut persistence: Persistence,
-    host: ControlHost,
+    host: BlockingHost,
 ) -> io::Result<Persister> {
     if let Some(saved) = persistence.operator_state.take() {
         node.operator_state

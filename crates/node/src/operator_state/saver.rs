@@ -21,7 +21,7 @@ use tracing::{error, info, warn};
 
 use super::{MAX_READ_AT_ONCE, OperatorState};
 use crate::{
-    config::ControlHost,
+    config::BlockingHost,
     persistence::{SavedOperatorState, Storage, spawn_writer},
     task::EssentialTasks,
     watch,
@@ -101,7 +101,7 @@ impl OperatorState {
     pub(crate) fn restore_and_start_saving(
         self: &Arc<Self>,
         saved: SavedOperatorState,
-        host: ControlHost,
+        host: BlockingHost,
         tasks: &EssentialTasks,
     ) -> io::Result<()> {
         self.merge(saved.entries);

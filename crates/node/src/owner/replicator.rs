@@ -19,32 +19,23 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tollgate_cluster::sabotage::NodeMutant;
 use tollgate_cluster::{
-    MergeCounts, ReplicationSender, merge_series,
+    MergeCounts, merge_series,
     snapshot::{FollowerSnapshot, ReplicaSnapshot},
 };
-use tollgate_limit::{Nanos, NodeId, SHARD_COUNT, SLOT_COUNT, Series, SlotId, SlotSet};
-use tollgate_store::Store;
+use tollgate_limit::{Nanos, NodeId, Series, SlotSet};
+use tollgate_store::{Rounds, Store};
 use tollgate_wire::{
     identity::BootId,
-    replica::{
-        Delivery, Order,
-        saved::Record,
-        tokens::{Grant, RollCallResponse},
-    },
+    replica::{Delivery, Order, saved::Record},
 };
 use tracing::debug;
 
-use super::OrderQueue;
+use super::{
+    OrderQueue,
+    followers::{Departure, FollowerStream, Followers},
+};
 use crate::persistence_state::PersistenceState;
-
-/// The most streams of one follower. Beyond it, the oldest receives no more updates.
-const MAX_STREAMS: usize = 4;
-
-/// The store groups consecutive slots into shards.
-const SLOTS_PER_SHARD: usize = SLOT_COUNT / SHARD_COUNT;
 
 /// The queues of all replication streams, in both directions.
 #[derive(Debug, Default)]
@@ -53,6 +44,10 @@ pub(crate) struct Replicator {
     sources: Mutex<BTreeMap<NodeId, Arc<OrderQueue>>>,
     /// Set before the node starts, if it has persistence.
     pub(crate) persistence: OnceLock<Arc<PersistenceState>>,
+    /// When the store last had no change left that was due.
+    caught_up_at: AtomicU64,
+    /// When the held series must leave; zero if there are none.
+    held_until: AtomicU64,
     totals: ReplicationTotals,
 }
 
@@ -72,21 +67,63 @@ struct ReplicationTotals {
 
 impl Replicator {
     /// Publishes up to `limit` changed counters, and appends their series to `series`. Returns whether more may wait.
+    ///
+    /// Every claim of a receipt is urgent, so without the exception for `is_claim` each would cost two packets.
     pub(crate) fn publish_due(
         &self,
         store: &Store,
         now: Nanos,
         limit: usize,
+        is_claim: impl Fn(&Series) -> bool,
         series: &mut Vec<Series>,
     ) -> bool {
         let followers = self.followers.lock();
         // A follower that connects later starts with a full copy.
-        if followers.entries.is_empty() && self.persistence.get().is_none() {
+        if followers.is_empty() && self.persistence.get().is_none() {
             store.set_replicated(false);
         }
+        let was_urgent = store.has_urgent();
         let has_more = store.take_due(now, limit, series);
-        self.publish(&followers, now, series);
+        let changed_after = Nanos::new(self.caught_up_at.load(Ordering::Relaxed));
+        if !has_more {
+            self.caught_up_at.store(now.as_nanos(), Ordering::Relaxed);
+        }
+        let departure = match was_urgent && !series.iter().all(is_claim) {
+            true => Departure::Now,
+            false => Departure::Held,
+        };
+        if let Some(persistence) = self.persistence.get() {
+            persistence.journal.push_changes(now, changed_after, series);
+        }
+        if followers.publish(now, series, departure) && self.held_until().is_none() {
+            let until = Rounds::SHORTEST.end(now);
+            self.held_until.store(until.as_nanos(), Ordering::Relaxed);
+        }
         has_more
+    }
+
+    /// When [`release_overdue`](Self::release_overdue) has work.
+    pub(crate) fn held_until(&self) -> Option<Nanos> {
+        let until = self.held_until.load(Ordering::Relaxed);
+        (until > 0).then_some(Nanos::new(until))
+    }
+
+    /// Sends the held series for which no response has come in time.
+    pub(crate) fn release_overdue(&self, now: Nanos) {
+        if self.held_until().is_some_and(|until| until <= now) {
+            self.held_until.store(0, Ordering::Relaxed);
+            self.followers.lock().all().for_each(|it| it.release());
+        }
+    }
+
+    /// Lets the held series of `peer` share the packet of a response. Call it just before writing the response.
+    pub(crate) fn release_to(&self, peer: &NodeId) {
+        // A worker must not wait while the main thread exports a batch.
+        if self.held_until().is_some()
+            && let Some(followers) = self.followers.try_lock()
+        {
+            followers.of_peer(peer).for_each(|it| it.release());
+        }
     }
 
     /// Merges another node's series into the store, publishes those that changed it, and returns their number.
@@ -147,7 +184,7 @@ impl Replicator {
         let followers = self.followers.lock();
         // The journal still has the saved counters, unless this process has since dropped their slots with `forget`.
         let is_in_journal = || !staging.is_forgotten_in_log(slots);
-        if followers.entries.is_empty() && is_in_journal() {
+        if followers.is_empty() && is_in_journal() {
             // Neither a peer nor the journal needs them published, so move them in bulk, which is faster. Keys that the
             // store already has stay staged, and take the normal path below.
             let moved = staging.move_to(store, slots) as u64;
@@ -181,13 +218,10 @@ impl Replicator {
     }
 
     fn publish(&self, followers: &Followers, now: Nanos, series: &[Series]) {
-        if series.is_empty() {
-            return;
-        }
         if let Some(persistence) = self.persistence.get() {
-            persistence.journal.push_changes(now, series);
+            persistence.journal.push_changes(now, now, series);
         }
-        followers.publish(now, series);
+        followers.publish(now, series, Departure::Now);
     }
 
     /// Stops deciding `slots`, and queues their last changes, the *final delta*, for `peer`. The stream's sender does
@@ -302,225 +336,5 @@ impl Replicator {
 
     pub(crate) fn order_queue(&self, source: &NodeId) -> Option<Arc<OrderQueue>> {
         self.sources.lock().get(source).cloned()
-    }
-}
-
-/// The sending side of one follower's stream.
-#[derive(Debug, Default)]
-pub(crate) struct FollowerStream {
-    pub(crate) sender: Mutex<ReplicationSender>,
-    /// Wakes the task that writes the stream.
-    pub(crate) ready: Notify,
-    pub(crate) tokens: Mutex<TokenOutbox>,
-}
-
-/// What one follower has yet to be sent about tokens.
-#[derive(Debug, Default)]
-pub(crate) struct TokenOutbox {
-    /// The epoch that came with its latest `Take`.
-    pub(crate) epoch: Option<u64>,
-    /// The response to its latest roll call.
-    pub(crate) response: Option<RollCallResponse>,
-    /// The tokens of the queued handoffs.
-    queued: Grant,
-}
-
-impl TokenOutbox {
-    fn grant(&mut self, slots: &SlotSet) {
-        let Some(epoch) = self.epoch else { return };
-        // The follower would reject the tokens of an earlier epoch.
-        if std::mem::replace(&mut self.queued.epoch, epoch) != epoch {
-            self.queued.slots = SlotSet::new();
-        }
-        self.queued.slots.extend(slots);
-    }
-
-    /// The tokens that go with the `Final` of `slots`.
-    pub(crate) fn take_grant(&mut self, slots: &SlotSet) -> Option<Grant> {
-        let slots = self.queued.slots.intersection(slots);
-        self.queued.slots.subtract(&slots);
-        let epoch = self.queued.epoch;
-        (!slots.is_empty()).then_some(Grant { epoch, slots })
-    }
-}
-
-/// The streams of all followers, in order of arrival. Each stream subscribes to some slots.
-///
-/// A peer can briefly have several: it opens a new one when this node's identity changes, and streams
-/// need not arrive in the order in which they were opened. Handoffs use the latest arrival.
-/// When that stream ends, the one before it takes over.
-#[derive(Debug, Default)]
-struct Followers {
-    entries: Vec<Entry>,
-}
-
-#[derive(Debug)]
-struct Entry {
-    peer: NodeId,
-    /// The boot of the peer that opened the stream.
-    boot: BootId,
-    stream: Arc<FollowerStream>,
-    /// The shards that have a subscribed slot. A change thus skips most streams without taking their locks.
-    subscribed: ShardSet,
-}
-
-impl Followers {
-    fn insert(&mut self, peer: &NodeId, boot: BootId, stream: &Arc<FollowerStream>) {
-        let is_of_peer = |entry: &Entry| entry.peer == *peer;
-        let stream_count = self.entries.iter().filter(|it| is_of_peer(it)).count();
-        if (stream_count >= MAX_STREAMS || NodeMutant::LatestStreamWins.is_active())
-            && let Some(oldest) = self.entries.iter().position(is_of_peer)
-        {
-            self.entries.remove(oldest);
-        }
-        self.entries.push(Entry {
-            peer: peer.clone(),
-            boot,
-            stream: Arc::clone(stream),
-            subscribed: ShardSet::default(),
-        });
-    }
-
-    /// Removes a stream. If that makes an older stream of `peer` the latest, returns its boot, so that the caller can
-    /// have unacknowledged handoffs repeated on it.
-    fn remove(&mut self, peer: &NodeId, ended: &FollowerStream) -> Option<BootId> {
-        let ended_at = self.position(ended)?;
-        self.entries.remove(ended_at);
-        let latest_at = self.entries.iter().rposition(|entry| entry.peer == *peer)?;
-        let has_taken_over = latest_at < ended_at;
-        has_taken_over.then(|| self.entries[latest_at].boot)
-    }
-
-    fn subscribe(&mut self, stream: &FollowerStream, slots: &SlotSet) {
-        if let Some(at) = self.position(stream) {
-            self.entries[at].subscribed = ShardSet::new(slots.shards());
-        }
-        stream.sender.lock().handle_subscribe(slots);
-    }
-
-    /// Queues changed series on the streams that subscribe to their slots.
-    fn publish(&self, now: Nanos, series: &[Series]) {
-        for stream in self.of_slots(series.iter().map(|series| series.key.slot())) {
-            let mut sender = stream.sender.lock();
-            sender.handle_changed(now, series);
-            let (queued_series, slots_to_copy) = sender.behind();
-            if queued_series > 0 || slots_to_copy > 0 {
-                stream.ready.notify_one();
-            }
-        }
-    }
-
-    fn latest(&self, peer: &NodeId) -> Option<Arc<FollowerStream>> {
-        let entry = self.entries.iter().rfind(|entry| entry.peer == *peer)?;
-        Some(Arc::clone(&entry.stream))
-    }
-
-    /// All streams, including older ones, which may become the latest again.
-    fn all(&self) -> impl Iterator<Item = &Arc<FollowerStream>> {
-        self.entries.iter().map(|entry| &entry.stream)
-    }
-
-    /// The streams whose subscription shares a shard with these slots.
-    fn of_slots(
-        &self,
-        slots: impl Iterator<Item = SlotId>,
-    ) -> impl Iterator<Item = &Arc<FollowerStream>> {
-        let shards = ShardSet::new(slots.map(|slot| slot.index() / SLOTS_PER_SHARD));
-        self.entries
-            .iter()
-            .filter(move |entry| entry.subscribed.intersects(&shards))
-            .map(|entry| &entry.stream)
-    }
-
-    fn position(&self, stream: &FollowerStream) -> Option<usize> {
-        self.all().position(|it| std::ptr::eq(&**it, stream))
-    }
-}
-
-/// A bitmap with one bit for each shard.
-#[derive(Debug, Default)]
-struct ShardSet([u64; SHARD_COUNT / 64]);
-
-impl ShardSet {
-    fn new(shards: impl Iterator<Item = usize>) -> Self {
-        let mut set = Self::default();
-        shards.for_each(|shard| set.0[shard / 64] |= 1 << (shard % 64));
-        set
-    }
-
-    fn intersects(&self, other: &Self) -> bool {
-        std::iter::zip(&self.0, &other.0).any(|(own, other)| own & other != 0)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use tollgate_limit::{NodeId, SlotId};
-    use tollgate_wire::identity::BootId;
-
-    use super::{FollowerStream, Followers, MAX_STREAMS};
-
-    fn add(followers: &mut Followers, peer: &NodeId, boot: BootId) -> Arc<FollowerStream> {
-        let follower = Arc::default();
-        followers.insert(peer, boot, &follower);
-        follower
-    }
-
-    #[test]
-    fn an_open_stream_takes_over_when_the_latest_ends() {
-        let peer = NodeId::new("n1").unwrap();
-        let mut followers = Followers::default();
-        let open = add(&mut followers, &peer, BootId(2));
-        // Opened first, but arrives second.
-        let ending = add(&mut followers, &peer, BootId(1));
-        assert!(Arc::ptr_eq(&followers.latest(&peer).unwrap(), &ending));
-        assert_eq!(followers.remove(&peer, &ending), Some(BootId(2)));
-        assert!(Arc::ptr_eq(&followers.latest(&peer).unwrap(), &open));
-        assert_eq!(followers.remove(&peer, &ending), None, "already removed");
-        assert_eq!(followers.remove(&peer, &open), None);
-        assert!(followers.latest(&peer).is_none());
-        assert!(followers.all().next().is_none());
-    }
-
-    #[test]
-    fn the_end_of_an_older_stream_changes_nothing() {
-        let peer = NodeId::new("n1").unwrap();
-        let mut followers = Followers::default();
-        let old = add(&mut followers, &peer, BootId(1));
-        let new = add(&mut followers, &peer, BootId(1));
-        assert_eq!(followers.all().count(), 2);
-        assert_eq!(followers.remove(&peer, &old), None);
-        assert!(Arc::ptr_eq(&followers.latest(&peer).unwrap(), &new));
-    }
-
-    #[test]
-    fn a_change_reaches_only_the_current_subscribers_of_its_shard() {
-        let mut followers = Followers::default();
-        let [a, b] = ["a", "b"].map(|it| add(&mut followers, &NodeId::new(it).unwrap(), BootId(1)));
-        for (follower, slots) in [(&a, [64, 65]), (&a, [63, 9_000]), (&b, [9_000, 65_535])] {
-            followers.subscribe(follower, &slots.into_iter().map(SlotId::new).collect());
-        }
-        let reached = |slots: &[u16]| -> String {
-            let found = followers.of_slots(slots.iter().copied().map(SlotId::new));
-            found
-                .map(|it| if Arc::ptr_eq(it, &a) { 'a' } else { 'b' })
-                .collect()
-        };
-        assert_eq!(reached(&[63]), "a");
-        assert_eq!(reached(&[64]), "");
-        assert_eq!(reached(&[64, 65_535]), "b");
-        assert_eq!(reached(&[9_000]), "ab");
-    }
-
-    #[test]
-    fn streams_of_one_peer_are_bounded() {
-        let peer = NodeId::new("n1").unwrap();
-        let mut followers = Followers::default();
-        for boot in 0..100 {
-            add(&mut followers, &peer, BootId(boot));
-        }
-        assert_eq!(followers.all().count(), MAX_STREAMS);
     }
 }

@@ -25,6 +25,7 @@ use std::{collections::BTreeMap, io, sync::Arc};
 use parking_lot::Mutex;
 use tollgate_cluster::{sabotage::NodeMutant, snapshot::PersistenceSnapshot};
 use tollgate_limit::{LimitId, Nanos, NodeId};
+use tollgate_store::Rounds;
 use tollgate_store::{LimitMemory, StoreStats};
 use tollgate_wire::{identity::Phase, peer::Absence, replica::saved::Progress};
 
@@ -39,7 +40,7 @@ use super::{
 };
 use crate::{
     clock::Clock as _,
-    config::ControlHost,
+    config::BlockingHost,
     fallback_counters::FallbackCounters,
     owner::LocalNode,
     persistence_state::{Journal, PersistenceState, RecoveryStatuses, Staging},
@@ -97,11 +98,12 @@ impl Persister {
     pub(crate) fn start(
         settings: Persistence,
         local: &Arc<LocalNode>,
-        host: ControlHost,
+        host: BlockingHost,
     ) -> io::Result<Self> {
+        let save_interval = settings.interval.into();
+        local.store.set_rounds(Rounds::within(save_interval));
         let persistence = attach_persistence_state(local, settings.min_window.into());
         let writer_state = Arc::default();
-        let save_interval = settings.interval.into();
         let loader = Loader::new(local, &persistence, &writer_state, save_interval);
         let writer = Writer::new(
             settings.storage,
@@ -414,7 +416,12 @@ fn attach_persistence_state(local: &LocalNode, min_window: Nanos) -> Arc<Persist
     let receipt_rules = local.degradation.receipt_rules.get();
     let receipt_rules = receipt_rules.map_or(&[][..], Vec::as_slice);
     let persistence = Arc::new(PersistenceState {
-        journal: Journal::new(min_window, receipt_rules, local.clock.clone()),
+        journal: Journal::new(
+            min_window,
+            receipt_rules,
+            local.clock.clone(),
+            local.store.rounds(),
+        ),
         staging: Staging::default(),
         recovery: RecoveryStatuses::new(local.boot),
     });

@@ -26,7 +26,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout_at};
 use tollgate_limit::{LimitId, Nanos, SHARD_COUNT, Series, SlotSet};
-use tollgate_store::{LimitMemory, SEND_AFTER, Store, StoreStats};
+use tollgate_store::{LimitMemory, Store, StoreStats};
 use tollgate_telemetry::live_evictions;
 use tracing::error;
 
@@ -44,9 +44,6 @@ use crate::{
     persistence_state::PersistenceState,
 };
 
-/// How long a change takes to reach the journal. Replication feeds the journal: it sends a change after [`SEND_AFTER`],
-/// and looks for such changes every 50 ms.
-pub(crate) const JOURNAL_LAG: Nanos = SEND_AFTER.saturating_add(Nanos::from_millis(50));
 /// How often the writer wakes without changes to save. Counters expire meanwhile, so a snapshot may shrink the log.
 const IDLE_CHECK: Nanos = Nanos::from_millis(60_000);
 
@@ -59,8 +56,7 @@ pub(super) struct Writer {
     local: Weak<LocalNode>,
     persistence: Arc<PersistenceState>,
     clock: TokioClock,
-    /// How long a record may wait in the journal: the save interval minus [`JOURNAL_LAG`].
-    max_journal_wait: Nanos,
+    save_interval: Nanos,
     /// Set when a write fails or the journal has overflowed. Cleared when a snapshot starts.
     has_gap: bool,
     backoff: Backoff,
@@ -81,7 +77,7 @@ impl Writer {
             local: Arc::downgrade(local),
             persistence: Arc::clone(persistence),
             clock: local.clock.clone(),
-            max_journal_wait: save_interval.saturating_sub(JOURNAL_LAG),
+            save_interval,
             has_gap: false,
             backoff: Backoff::default(),
             size: LogSize::default(),
@@ -129,7 +125,7 @@ impl Writer {
         while self.state.lock().final_changes.is_none() {
             let write_at = self.backoff.delay(match self.is_snapshot_urgent() {
                 true => Nanos::ZERO,
-                false => journal.due(self.max_journal_wait).unwrap_or(idle_until),
+                false => journal.due(self.save_interval).unwrap_or(idle_until),
             });
             if write_at <= self.clock.now() {
                 return;
@@ -273,7 +269,7 @@ impl Writer {
             series.clear();
             store.export(now, &slots_of_shard(shard), &mut series);
             journal.push_series(now, &series);
-            let journal_due = journal.due(self.max_journal_wait);
+            let journal_due = journal.due(self.save_interval);
             if journal_due.is_some_and(|due| due <= now) {
                 self.append_journal().await?;
             }

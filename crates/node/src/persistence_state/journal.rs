@@ -4,7 +4,8 @@
 //! disk falls behind, changes are dropped and a snapshot replaces them.
 //!
 //! The journal is fed by replication, which already exports every changed counter, so a check does
-//! no extra work. Its lock is never held during I/O.
+//! no extra work. A write is due one save interval after the start of the oldest change's round. By default that is just
+//! after the end of that round, so a round takes one write. The journal's lock is never held during I/O.
 
 use std::{
     borrow::Cow,
@@ -14,6 +15,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tollgate_limit::{Algorithm, CounterKind, Nanos, Rule, Series};
+use tollgate_store::Rounds;
 use tollgate_wire::replica::saved::{Record, Timestamp};
 use tracing::error;
 
@@ -34,6 +36,7 @@ pub(crate) struct Journal {
     /// Wakes the writer, the task that saves the records to the log on disk.
     pub(crate) wake: Notify,
     clock: TokioClock,
+    rounds: Rounds,
     /// Records are stamped with *log time*, a clock that continues across restarts. This is how far log time is ahead
     /// of this process's clock. Zero until [`Self::resume`].
     offset: AtomicU64,
@@ -53,7 +56,7 @@ struct SaveFilter {
 pub(crate) struct Pending {
     pub(crate) blocks: Vec<Vec<u8>>,
     pub(crate) bytes: usize,
-    /// When the oldest record was added.
+    /// The start of the round in which the oldest change was made.
     since: Option<Nanos>,
     /// Whether changes were dropped, so that the log needs a snapshot.
     pub(crate) has_overflowed: bool,
@@ -69,7 +72,12 @@ impl SaveFilter {
 }
 
 impl Journal {
-    pub(crate) fn new(min_window: Nanos, receipt_rules: &[Rule], clock: TokioClock) -> Self {
+    pub(crate) fn new(
+        min_window: Nanos,
+        receipt_rules: &[Rule],
+        clock: TokioClock,
+        rounds: Rounds,
+    ) -> Self {
         let receipts = receipt_rules.iter().map(|rule| rule.algorithm).collect();
         Self {
             filter: SaveFilter {
@@ -78,6 +86,7 @@ impl Journal {
             },
             wake: Notify::new(),
             clock,
+            rounds,
             offset: AtomicU64::new(0),
             pending: Mutex::default(),
         }
@@ -106,20 +115,27 @@ impl Journal {
         self.pending.lock().blocks.splice(..0, blocks);
     }
 
-    /// Records changed series, unless [`MAX_BYTES`] are pending.
-    pub(crate) fn push_changes(&self, now: Nanos, series: &[Series]) {
+    /// Records series that have changed since `changed_after`, unless [`MAX_BYTES`] are pending.
+    pub(crate) fn push_changes(&self, now: Nanos, changed_after: Nanos, series: &[Series]) {
+        if series.is_empty() {
+            return;
+        }
         let mut pending = self.pending.lock();
         if pending.bytes >= MAX_BYTES {
             pending.has_overflowed = true;
             return;
         }
         drop(pending);
-        self.push_series(now, series);
+        self.push_saved(now, changed_after, series);
     }
 
     /// Records those of the series, exported at `now`, that [`SaveFilter`] includes. Ignores [`MAX_BYTES`], because
     /// a snapshot and the last write before a shutdown must be complete.
     pub(crate) fn push_series(&self, now: Nanos, series: &[Series]) {
+        self.push_saved(now, now, series);
+    }
+
+    fn push_saved(&self, now: Nanos, changed_after: Nanos, series: &[Series]) {
         let is_selected = |series: &Series| match &series.counter {
             CounterKind::Charges(it) | CounterKind::Failures(it) => self.filter.includes(it),
             CounterKind::Ban => true,
@@ -133,12 +149,16 @@ impl Journal {
                 selected.to_mut().sort_by_key(limit);
             }
             for of_limit in selected.chunk_by(|one, next| limit(one) == limit(next)) {
-                self.push(now, &Record::Series(of_limit.into()));
+                self.push_record(now, changed_after, &Record::Series(of_limit.into()));
             }
         }
     }
 
     pub(crate) fn push(&self, now: Nanos, record: &Record<'_>) {
+        self.push_record(now, now, record);
+    }
+
+    fn push_record(&self, now: Nanos, changed_after: Nanos, record: &Record<'_>) {
         let mut pending = self.pending.lock();
         let at = Timestamp {
             log: now.saturating_add(Nanos::new(self.offset.load(Ordering::Relaxed))),
@@ -152,13 +172,17 @@ impl Journal {
         encode(record, at, &mut block);
         pending.bytes += block.len() - start;
         pending.blocks.push(block);
-        if pending.since.is_none() || pending.bytes >= BATCH_BYTES {
-            pending.since.get_or_insert(now);
+        let since = self.rounds.start(changed_after);
+        let is_oldest = pending.since.is_none_or(|oldest| since < oldest);
+        if is_oldest {
+            pending.since = Some(since);
+        }
+        if is_oldest || pending.bytes >= BATCH_BYTES {
             self.wake.notify_one();
         }
     }
 
-    /// When the pending records must be written, if each may wait for `delay`.
+    /// When the pending records must be written, if each change may wait for `delay`.
     pub(crate) fn due(&self, delay: Nanos) -> Option<Nanos> {
         let pending = self.pending.lock();
         let delay = if pending.bytes < BATCH_BYTES {

@@ -19,7 +19,7 @@ use tokio::runtime::Handle;
 
 use crate::{
     clock::TokioClock,
-    config::{ControlHost, Surroundings},
+    config::{BlockingHost, Surroundings},
     seeds::SystemResolver,
 };
 
@@ -49,7 +49,7 @@ impl Surroundings {
             socket: bind(address)?,
             runtime: Arc::new(TokioRuntime),
             seed,
-            control: ControlHost::OwnThread,
+            blocking: BlockingHost::OwnThread,
             resolver: Arc::new(SystemResolver),
             spans: None,
         })
@@ -88,8 +88,8 @@ fn bind_socket(address: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Spawns quinn's tasks on the runtime in which this value was created, whichever thread dials. The control thread,
-/// which runs gossip, dials too, and the connections must outlive that thread.
+/// Spawns quinn's tasks on the runtime in which this value was created, whichever thread dials. The main thread
+/// dials too, and the workers must serve its connections.
 #[derive(Debug)]
 pub(super) struct PinnedRuntime {
     inner: Arc<dyn Runtime>,

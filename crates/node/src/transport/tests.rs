@@ -19,7 +19,7 @@ use tollgate_wire::{ALPN_CLIENT, identity::Identity};
 use super::{Accepted, DialError, Transport, close::CloseCode};
 use crate::{
     clock::{Clock as _, TokioClock},
-    config::{Clients, ControlHost, Surroundings},
+    config::{BlockingHost, Clients, Surroundings},
     credentials::{Credentials, tests::TestCa},
     seeds::SystemResolver,
 };
@@ -346,7 +346,7 @@ fn bulk_data_in_both_directions_does_not_stall_a_data_connection() {
                 socket: network.bind(([10, 0, 0, host], 7601).into()).unwrap(),
                 runtime: Arc::new(quinn::TokioRuntime),
                 seed: host.into(),
-                control: ControlHost::Shared,
+                blocking: BlockingHost::Shared,
                 resolver: Arc::new(SystemResolver),
                 spans: None,
             };

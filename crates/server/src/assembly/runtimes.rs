@@ -1,13 +1,13 @@
 //! The tokio runtimes of a node.
 //!
-//! The main thread runs replication and handoff, and a pool of workers serves all connections. With `workers = 1`
+//! The main thread runs gossip, replication and handoff, and a pool of workers serves all connections. With `workers = 1`
 //! there is no pool and the main thread does both.
 
 use std::{io, time::Duration};
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// The threads of a node, apart from those of its membership and files.
+/// The threads of a node, apart from those of its files.
 #[derive(Debug)]
 pub struct Runtimes {
     main: Runtime,

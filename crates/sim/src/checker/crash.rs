@@ -5,12 +5,11 @@
 //! may be incomplete or gone, and all earlier admissions may be lost.
 
 use tollgate_limit::{DecidedBy, Nanos, NodeId};
-use tollgate_store::SEND_AFTER;
 use tollgate_wire::identity::BootId;
 
 use super::key_history::{
     KeyHistory,
-    replication::{MIN_REPLICATED_WINDOW, REPLICATION_POLL, concerns},
+    replication::{MIN_REPLICATED_WINDOW, REPLICATION_POLL, SENT_WITHIN, concerns},
     sum,
 };
 use crate::history::{Answer, Copied, Fault};
@@ -33,7 +32,7 @@ pub(super) fn crash(key: &KeyHistory<'_>, admissions: &[&Answer], to: Nanos, mos
 
 /// Whether a crash up to `to` may have lost state that the key's owner had by `written`.
 pub(super) fn may_lose(key: &KeyHistory<'_>, written: Nanos, to: Nanos) -> bool {
-    let lag = SEND_AFTER
+    let lag = SENT_WITHIN
         .saturating_add(REPLICATION_POLL)
         .saturating_add(key.history.terms.longest_delay);
     key.history.faults.iter().any(|fault| {
@@ -80,7 +79,7 @@ fn one_crash(key: &KeyHistory<'_>, admissions: &[&Answer], fault: &Fault, most: 
         sum(own().filter(|answer| answer.latest() >= from))
     };
     let urgent = REPLICATION_POLL.saturating_add(key.history.terms.longest_delay);
-    let lazy = SEND_AFTER.saturating_add(urgent);
+    let lazy = SENT_WITHIN.saturating_add(urgent);
     let part = (key.rule.capacity() / URGENT_DIVISOR).max(1);
     let late = part.saturating_add(within(urgent));
     let unreplicated = within(lazy).min(late);

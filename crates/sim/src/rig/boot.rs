@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use tollgate_cluster::Zone;
 use tollgate_limit::HashKey;
 use tollgate_node::{
-    Clients, ControlHost, History, InlineLimits, Node, NodeConfig, NodeSetup, Seed, Surroundings,
+    BlockingHost, Clients, History, InlineLimits, Node, NodeConfig, NodeSetup, Seed, Surroundings,
     TokioClock,
     certificates::Validity,
     credentials::{CredentialPem, Credentials, Holder},
@@ -105,7 +105,7 @@ impl Rig {
             socket: shared.network.bind(seat.address())?,
             runtime: Arc::new(TokioRuntime),
             seed: part_seed(shared.seed, u64::from(seat.0) | state.boots << 8),
-            control: ControlHost::Shared,
+            blocking: BlockingHost::Shared,
             resolver: shared.dns.resolver(seat),
             spans: shared.settings.spans.clone(),
         };

@@ -44,13 +44,14 @@ pub struct Progress {
 
 /// The time within which the survivors of a mass failure agree on the membership.
 ///
-/// Each dead node must be probed (twelve periods of 0.5 s for the last of many, since survivors probe in random order),
+/// Each dead node must be probed (a rest and twelve periods of 0.5 s for the last of many, in random order),
 /// the probe must fail (one period), the suspicion must time out (2 s · log10 N, at least 2 s), the news must spread (1
 /// s for a hundred nodes), and the grace period of 0.3 s must pass.
 #[must_use]
 pub fn agreement_bound(nodes: u8) -> Duration {
     let decades = f64::from(nodes).log10().max(1.0);
-    Duration::from_millis(12 * 500 + 500 + 1_000 + 300) + Duration::from_secs(2).mul_f64(decades)
+    Duration::from_millis(500 + 12 * 500 + 500 + 1_000 + 300)
+        + Duration::from_secs(2).mul_f64(decades)
 }
 
 /// The time that the survivors' backoff may add to [`agreement_bound`] when `percent` percent of the nodes crash.

@@ -29,8 +29,8 @@ const KEYS: usize = 48;
 const WINDOW: Nanos = Nanos::from_millis(300 * 86_400_000);
 /// The time between two checks.
 const PACE: Duration = Duration::from_millis(10);
-/// A lost pod may take the admissions of this long with it: 250 ms until an update, and its transit.
-const REPLICATION_LAG: Duration = Duration::from_millis(300);
+/// A lost pod may take the admissions of this long with it: a second until an update, and its transit.
+const REPLICATION_LAG: Duration = Duration::from_millis(1_050);
 /// From a ready replacement to the last degraded response.
 const RECOVERY: Duration = Duration::from_secs(45);
 /// From the readiness of the first pods until all slots have tokens. A rollout that begins first restarts the roll calls.

@@ -394,7 +394,7 @@ fn admissions_of_concurrent_owners_are_allowed_in_excess() {
         .passes();
     // Admissions before the cut were replicated.
     cut(history())
-        .admit(11_000, 4)
+        .admit(10_900, 4)
         .answer(16_000, 10, 2)
         .violates(too_many);
     // A single owner never admits more than the limit.

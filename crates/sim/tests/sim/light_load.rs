@@ -3,19 +3,22 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
-use tollgate_node::{Node, Timeouts};
+use tollgate_limit::Receipt;
+use tollgate_node::{Clock as _, Node, Timeouts};
 use tollgate_sim::{
     LinkConditions, Process, Simulation,
     rig::{Rig, Seat, Settings},
 };
 
 use crate::{
-    asking::{HOUR, ask, limit, window},
+    asking::{HOUR, act, ask, limit, reserve, settling, window},
     cluster::{Cluster, wait_until},
 };
 
 /// So many that a charge of one unit is not urgent.
 const UNITS: u64 = 1_000_000;
+/// A check gets those whose attributes it has.
+const LIMITS: [&str; 3] = ["user", "team", "address"];
 const SECOND: Duration = Duration::from_secs(1);
 /// The index of the node that can stall.
 const STALLED: usize = 2;
@@ -29,7 +32,7 @@ const fn millis(count: u64) -> Duration {
 fn run<T>(scenario: impl AsyncFnOnce(&Cluster, &Process) -> T) -> T {
     let run = Simulation::run_with_process(131, async |simulation, process| {
         let settings = Settings {
-            limits: vec![limit("user", UNITS, window(HOUR))],
+            limits: Vec::from(LIMITS.map(|name| limit(name, UNITS, window(HOUR)))),
             timeouts: Timeouts::adaptive(),
             spans: None,
         };
@@ -121,7 +124,7 @@ fn stalls_under_light_load_admit_no_more_unmarked() {
 }
 
 #[test]
-fn every_change_is_replicated_within_250_ms() {
+fn every_change_is_replicated_within_a_second() {
     for rate in [20, 200] {
         run(async |cluster, _| {
             let entry = &cluster.nodes[0];
@@ -133,7 +136,7 @@ fn every_change_is_replicated_within_250_ms() {
             };
             let start = entry.now();
             let mut charged_at = Vec::new();
-            for tick in 0..3_000_u64 {
+            for tick in 0..3_600_u64 {
                 if tick % (1_000 / rate) == 0 && tick < 2_500 {
                     let key = cluster.value_at(0, "user", 100 * charged_at.len());
                     assert!(is_admitted_unmarked(Arc::clone(entry), key, 1).await);
@@ -142,7 +145,7 @@ fn every_change_is_replicated_within_250_ms() {
                 sleep(millis(1)).await;
                 // The network and the timers add a few milliseconds.
                 let now = entry.now().saturating_sub(start).ceil_millis();
-                let due = charged_at.iter().filter(|at| **at + 255 <= now).count();
+                let due = charged_at.iter().filter(|at| **at + 1_005 <= now).count();
                 assert!(
                     replicas() >= due as u64,
                     "{} of {due} at {now} ms",
@@ -156,7 +159,7 @@ fn every_change_is_replicated_within_250_ms() {
 /// A forwarded check takes three packets: the request, the response and its immediate acknowledgement.
 #[test]
 fn a_quiet_cluster_sends_few_packets() {
-    for (rate, most) in [(0, 26), (20, 98), (200, 490)] {
+    for (rate, most) in [(0, 15), (20, 66), (200, 385)] {
         let per_second = run(async |cluster, _| {
             if rate > 0 {
                 start_load(cluster, rate);
@@ -168,6 +171,44 @@ fn a_quiet_cluster_sends_few_packets() {
         });
         assert!(per_second <= most, "{per_second} at {rate} checks a second");
     }
+}
+
+/// The packets for every hundred calls, when the nodes take turns to get 60 a second.
+fn packets_per_hundred(call: impl AsyncFn(&Arc<Node>, &str)) -> u64 {
+    run(async |cluster, _| {
+        let sent = || cluster.rig.network().trace().sent();
+        let before = sent();
+        for (number, node) in (0..1_200).zip(cluster.nodes.iter().cycle()) {
+            let key = format!("v{number}");
+            tokio::join!(biased; call(node, &key), sleep(SECOND / 60));
+        }
+        (sent() - before) / 12
+    })
+}
+
+/// Each remote owner costs three packets. Three limits have 1.4 remote owners on average, which makes 422.
+#[test]
+fn a_check_of_three_limits_sends_little_but_its_requests() {
+    let packets = packets_per_hundred(async |node, key| {
+        assert!(
+            ask(node, &LIMITS.map(|name| (name, key)), 1)
+                .await
+                .is_allowed()
+        );
+    });
+    assert!((422..=495).contains(&packets), "{packets}");
+}
+
+/// The check, the claim of its ID and the settlement each have a remote owner two times in three, which makes 600. In
+/// packets of its own, the claim's replica would add 200.
+#[test]
+fn the_replica_of_a_claim_mostly_shares_a_packet() {
+    let packets = packets_per_hundred(async |node, key| {
+        let decision = reserve(node, &[("user", key)], 2).await;
+        let receipt = Receipt::of(&decision, node.clock().unix_seconds(node.now()));
+        act(node, &receipt, settling(1)).await.unwrap();
+    });
+    assert!((600..=720).contains(&packets), "{packets}");
 }
 
 /// With 2% loss, 4% of the checks lose their request or their response. Most get it again before they would fail over.
@@ -198,7 +239,7 @@ fn a_lost_packet_is_soon_repeated() {
 fn an_idle_node_soon_notices_that_it_is_cut_off() {
     for phase in 0..16 {
         let took = run(async |cluster, _| {
-            sleep(millis(252 * phase)).await;
+            sleep(millis(315 * phase)).await;
             let (network, node) = (cluster.rig.network(), &cluster.nodes[0]);
             for peer in [1, 2] {
                 network.block_both(cluster.address(0), cluster.address(peer));
@@ -207,6 +248,6 @@ fn an_idle_node_soon_notices_that_it_is_cut_off() {
             wait_until("the minority", || node.status().minority).await;
             network.now() - start
         });
-        assert!(took <= millis(1_800), "{took:?} in phase {phase}");
+        assert!(took <= millis(2_300), "{took:?} in phase {phase}");
     }
 }

@@ -42,11 +42,11 @@ use tollgate_limit::{
     series::{MergeOutcome, Series},
 };
 
-use self::export::{CounterFilter, Scope};
+use self::{
+    export::{CounterFilter, Scope},
+    urgency::Rounds,
+};
 use super::{Store, slot_mask::SlotMask, used_receipts};
-
-/// With changes in more shards, batches are large anyway, and one burst of them would delay checks.
-const MAX_GATHERED_SHARDS: usize = 64;
 
 impl Store {
     /// Exports all series of all counters in `slots`. Counters that were due stay due.
@@ -94,15 +94,22 @@ impl Store {
         may_have_more
     }
 
-    /// Once the oldest of a few changes is due, makes the others due too, so that they share its packet.
-    pub fn gather_due(&self, now: Nanos) {
-        // An urgent shard has no deadline of its own, and would seem due.
-        let is_due = !self.has_urgent() && self.next_due().is_some_and(|due| due <= now);
-        if is_due && self.signals.pending(0).nth(MAX_GATHERED_SHARDS).is_none() {
-            for number in self.signals.pending(0) {
-                self.lock(number).outbox.make_due(now);
-            }
+    /// Makes all changes due at `now`.
+    pub fn end_round(&self, now: Nanos) {
+        for number in self.signals.pending(0) {
+            self.lock(number).outbox.make_due(now);
         }
+    }
+
+    /// The rounds at whose ends changes are due. A new store has the longest.
+    #[must_use]
+    pub fn rounds(&self) -> Rounds {
+        self.signals.rounds()
+    }
+
+    /// Changes that are already queued keep their deadlines.
+    pub fn set_rounds(&self, rounds: Rounds) {
+        self.signals.set_rounds(rounds);
     }
 
     /// Sets whether a follower or a disk needs the changes in open slots, as a new store assumes. If not, they count as
@@ -118,7 +125,7 @@ impl Store {
         self.signals.next_deadline()
     }
 
-    /// Whether a counter should be sent now, without waiting for [`SEND_AFTER`](crate::SEND_AFTER).
+    /// Whether a counter should be sent now, without waiting for the end of the round.
     /// Costs one atomic load.
     #[must_use]
     pub fn has_urgent(&self) -> bool {

@@ -317,7 +317,7 @@ impl Shard {
         self.outbox.is_replicated() || !self.slots.is_open(key)
     }
 
-    /// Queues a key for replication. An `Urgent` key is sent at once, and a `Due` key within 250 ms.
+    /// Queues a key for replication. An `Urgent` key is sent at once, and a `Due` key at the end of the round.
     #[inline]
     pub(super) fn schedule_send(&mut self, now: Nanos, key: KeyHash, urgency: Urgency) {
         if urgency != Urgency::None {

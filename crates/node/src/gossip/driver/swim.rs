@@ -154,11 +154,15 @@ impl Swim {
     }
 
     /// Ends the wait for a probe's ack, which saves a wakeup. foca needs the timer even so, and ignores it after an ack.
+    /// If nothing is amiss, the next probe can wait.
     pub(super) fn handle_ack(&mut self, sender: &Gossiped, probe_number: u8) {
         if self.probe_number == Some(probe_number)
             && let Some(timer) = self.timers.take_indirect_probe(sender)
         {
             self.fire(timer);
+            if !self.has_updates() && !self.data_plane.has_silent_peer() {
+                self.timers.postpone_probe();
+            }
         }
     }
 

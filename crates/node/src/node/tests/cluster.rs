@@ -8,7 +8,7 @@ use tollgate_limit::{
 };
 
 use crate::{
-    Clients, ControlHost, InlineLimits, Node, NodeConfig, PeerTimeout, Seed, Surroundings,
+    BlockingHost, Clients, InlineLimits, Node, NodeConfig, PeerTimeout, Seed, Surroundings,
     Timeouts, credentials::tests::TestCa,
 };
 
@@ -72,7 +72,7 @@ impl Cluster {
         let node = NodeId::new(id).unwrap();
         let seed = u64::try_from(self.nodes.len()).unwrap();
         let mut surroundings = Surroundings::system("127.0.0.1:0".parse().unwrap(), seed).unwrap();
-        surroundings.control = ControlHost::Shared;
+        surroundings.blocking = BlockingHost::Shared;
         let seeds = self
             .nodes
             .first()

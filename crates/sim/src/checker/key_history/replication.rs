@@ -1,13 +1,14 @@
 //! Which admissions may not have been replicated when two nodes decided for the same key.
 
 use tollgate_limit::{DecidedBy, Nanos, NodeId};
-use tollgate_store::SEND_AFTER;
 
 use super::KeyHistory;
 use crate::history::{Answer, Fault, Held};
 
 /// How often a node polls for counters that are due for replication.
 pub(in crate::checker) const REPLICATION_POLL: Nanos = Nanos::from_millis(5);
+/// A change that is not urgent waits for the end of its round, and then for a packet that it can share.
+pub(in crate::checker) const SENT_WITHIN: Nanos = Nanos::from_millis(1_000);
 /// Shorter windows are not replicated.
 pub(in crate::checker) const MIN_REPLICATED_WINDOW: Nanos = Nanos::from_millis(2_000);
 /// The longest that a handoff takes, apart from the delay of one message.
@@ -124,7 +125,7 @@ pub(in crate::checker) fn replicated_until(
             Some(_) | None => break,
         }
     }
-    let lag = SEND_AFTER.saturating_add(REPLICATION_POLL);
+    let lag = SENT_WITHIN.saturating_add(REPLICATION_POLL);
     replicated.saturating_sub(lag.saturating_add(key.history.terms.longest_delay))
 }
 

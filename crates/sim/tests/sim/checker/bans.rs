@@ -59,6 +59,6 @@ fn a_crash_may_lose_a_ban_only_before_it_is_replicated() {
         });
         check(&history)
     };
-    assert_eq!(crash_at(400), []);
-    assert_matches!(*crash_at(600), [Violation::BanIgnored { .. }]);
+    assert_eq!(crash_at(1_150), []);
+    assert_matches!(*crash_at(1_350), [Violation::BanIgnored { .. }]);
 }

@@ -7,7 +7,7 @@ use super::*;
 fn a_crash_loses_what_was_not_sent() {
     let history = || {
         Builder::of(log(64, 60_000))
-            .admit(10_000, 62)
+            .admit(9_000, 62)
             .held(1, 0, 10_995)
     };
     let taken = |history: Builder, lost: u64| {
@@ -16,12 +16,12 @@ fn a_crash_loses_what_was_not_sent() {
     };
     taken(history().admit(10_900, 2), 2).passes();
     taken(history().admit(10_900, 2), 3).violates(too_many);
-    // Admissions older than 257 ms have been replicated.
-    taken(history().admit(10_700, 2), 1).violates(too_many);
+    // Admissions older than 1,007 ms have been replicated.
+    taken(history().admit(9_950, 2), 1).violates(too_many);
     // A burst just before the crash is lost in addition to the 2 units.
     let burst = || {
         Builder::of(log(64, 60_000))
-            .admit(10_000, 50)
+            .admit(9_000, 50)
             .held(1, 0, 10_995)
     };
     taken(burst().admit(10_900, 5).admit(10_990, 9), 2 + 9).passes();
@@ -90,12 +90,12 @@ fn a_crash_loses_what_was_admitted_since_the_owners_fault_began() {
         let history = history.fault(Fault::Pause { node, since, until });
         history.admit(admitted, 5).crash(1, 16_100)
     };
-    history(10_744).end(0).passes();
-    history(10_742).end(0).violates(lost);
+    history(9_994).end(0).passes();
+    history(9_992).end(0).violates(lost);
     history(16_050).end(0).passes();
     // Another node had a fault too.
-    history(10_000).accused(3, 10_000, 12_000).end(0).passes();
-    history(10_000)
+    history(9_000).accused(3, 10_000, 12_000).end(0).passes();
+    history(9_000)
         .accused(3, 7_000, 7_999)
         .end(0)
         .violates(lost);

@@ -22,8 +22,10 @@ fn a_loss_ends_when_its_members_return() {
         it.rig.network().heal_all();
         sleep(Duration::from_secs(20)).await;
         // A loss marks its slots only while its member is absent.
-        it.rig.leave(OWNER).await;
-        it.settle().await;
+        for seat in [OWNER, STANDBY] {
+            it.rig.leave(seat).await;
+            it.settle().await;
+        }
         let mut is_degraded = false;
         for key in 0..100 {
             is_degraded |= ask(&it.node(ENTRY), &[("user", &key.to_string())], 1)

@@ -11,15 +11,20 @@
 //! Invariant: a queue has at most one entry for every [`CELLS_PER_ENTRY`] cells, or
 //! [`MIN_QUEUE_LIMIT`] entries in a small shard. Beyond that, a scan is no more expensive.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicU64, Ordering},
+use std::{
+    num::NonZeroU64,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
 };
 
 use tollgate_limit::{Nanos, SHARD_COUNT};
 
-use super::urgency::{self, Urgency};
+use super::urgency::{Rounds, Urgency};
 
+/// With this many due keys in each shard, a whole round's changes would leave in a burst that delays checks.
+const FULL_BATCH: usize = 8;
 const CELLS_PER_ENTRY: usize = 8;
 const MIN_QUEUE_LIMIT: usize = 32;
 /// A full queue grows by its length divided by this.
@@ -106,16 +111,19 @@ impl Outbox {
     /// Queues a key to be sent by the shard's deadline, which the first such key sets.
     pub(in crate::store) fn push_due(&mut self, now: Nanos, hash: u64, bounds: QueueBounds) {
         if !self.has_due() {
-            self.deadline = urgency::deadline(now);
+            self.deadline = self.signals.rounds().end(now);
             self.signals.signal_due_at(self.shard, self.deadline);
         }
         self.due_overflowed |= !try_push(&mut self.due, hash, bounds);
+        if self.due.len() == FULL_BATCH {
+            self.make_due(Rounds::SHORTEST.end(now));
+        }
     }
 
-    /// Brings the shard's deadline forward to `now`.
-    pub(super) fn make_due(&mut self, now: Nanos) {
+    /// Brings the shard's deadline forward.
+    pub(super) fn make_due(&mut self, at: Nanos) {
         if self.has_due() {
-            self.deadline = self.deadline.min(now);
+            self.deadline = self.deadline.min(at);
             self.signals.signal_due_at(self.shard, self.deadline);
         }
     }
@@ -212,6 +220,7 @@ pub(in crate::store) struct Signals {
     any_urgent: AtomicBool,
     /// Relaxed ordering suffices: a full copy takes each shard's lock after setting this, and so does a later write.
     is_replicated: AtomicBool,
+    round_nanos: AtomicU64,
 }
 
 impl Default for Signals {
@@ -222,6 +231,7 @@ impl Default for Signals {
             due: ShardSet::default(),
             any_urgent: AtomicBool::new(false),
             is_replicated: AtomicBool::new(true),
+            round_nanos: AtomicU64::new(Rounds::within(Nanos::MAX).nanos.get()),
         }
     }
 }
@@ -259,6 +269,16 @@ impl Signals {
 
     pub(super) fn set_replicated(&self, is_replicated: bool) {
         self.is_replicated.store(is_replicated, Ordering::Relaxed);
+    }
+
+    pub(super) fn rounds(&self) -> Rounds {
+        NonZeroU64::new(self.round_nanos.load(Ordering::Relaxed))
+            .map_or(Rounds::SHORTEST, |nanos| Rounds { nanos })
+    }
+
+    pub(super) fn set_rounds(&self, rounds: Rounds) {
+        self.round_nanos
+            .store(rounds.nanos.get(), Ordering::Relaxed);
     }
 
     pub(super) fn set_any_urgent(&self) {

@@ -1,15 +1,17 @@
 //! Decides whether a changed counter is replicated, and how soon.
 //!
-//! A write makes a counter *due*: it is sent within [`SEND_AFTER`], in a batch with others. The counter becomes
-//! *urgent*, and is sent at once, when its unsent units reach 1/32 of its limit, and at least [`MIN_URGENT_UNITS`]. A
-//! counter whose window is shorter than [`MIN_REPLICATED_WINDOW`] is not replicated.
+//! A write makes a counter *due*: it is sent with all others at the end of the current [round](Rounds). The counter
+//! becomes *urgent*, and is sent at once, when its unsent units reach 1/32 of its limit, and at least
+//! [`MIN_URGENT_UNITS`]. A counter whose window is shorter than [`MIN_REPLICATED_WINDOW`] is not replicated.
 //!
 //! The `outbox` module queues the counters until they are sent.
 
+use std::num::NonZeroU64;
+
 use tollgate_limit::{Nanos, Window};
 
-/// The longest time that a charge waits before it is ready to be sent.
-pub const SEND_AFTER: Nanos = Nanos::from_millis(250);
+/// The longest time that a charge waits before it is ready to be sent. It leaves 50 ms of a second for the delivery.
+pub const SEND_AFTER: Nanos = Nanos::from_millis(950);
 /// Counters with a shorter window are not replicated, because they would expire before a replica is useful. They are
 /// still transferred when their key moves to another node.
 pub const MIN_REPLICATED_WINDOW: Nanos = Nanos::from_millis(2000);
@@ -22,15 +24,49 @@ pub(in crate::store) const MIN_URGENT_UNITS: u64 = 2;
 /// The most unsent units that a stored counter can record. The threshold for urgency is capped at this value, so that
 /// a counter with a huge limit can still reach it.
 pub(in crate::store) const MAX_UNSENT: u64 = (1 << 32) - 1;
-/// Deadlines are rounded down to a multiple of this, so that many shards share one packet.
-const DEADLINE_STEP_NANOS: u64 = 50_000_000;
+
+/// Divides time into equal rounds, so that all changes of a round share their packets and their write to disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rounds {
+    pub(super) nanos: NonZeroU64,
+}
+
+impl Rounds {
+    /// Rounds of 50 ms, which are also the heartbeat of a busy node.
+    pub const SHORTEST: Self = Self {
+        nanos: NonZeroU64::new(50_000_000).unwrap(),
+    };
+
+    /// The longest rounds that leave one of the shortest within `time`. None is longer than [`SEND_AFTER`].
+    #[must_use]
+    pub fn within(time: Nanos) -> Self {
+        let shortest = Self::SHORTEST.nanos;
+        let length = time.saturating_sub(Nanos::new(shortest.get()));
+        let nanos = Self::SHORTEST.start(length.min(SEND_AFTER)).as_nanos();
+        Self {
+            nanos: NonZeroU64::new(nanos).unwrap_or(shortest),
+        }
+    }
+
+    /// When the round that contains `now` began.
+    #[must_use]
+    pub fn start(self, now: Nanos) -> Nanos {
+        now.saturating_sub(Nanos::new(now.as_nanos() % self.nanos))
+    }
+
+    /// When the round after it begins.
+    #[must_use]
+    pub fn end(self, now: Nanos) -> Nanos {
+        self.start(now).saturating_add(Nanos::new(self.nanos.get()))
+    }
+}
 
 /// Which queue a counter must join after a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store) enum Urgency {
     /// Neither: it is already queued, or it is not replicated.
     None,
-    /// To be sent within [`SEND_AFTER`].
+    /// To be sent at the end of the round.
     Due,
     /// To be sent at once.
     Urgent,
@@ -75,17 +111,11 @@ pub(in crate::store) const fn is_replicated(window_word: u64) -> bool {
     window_word < Window::MIN.as_nanos() || window_word >= MIN_REPLICATED_WINDOW.as_nanos()
 }
 
-/// When a counter that becomes due at `now` must be sent.
-pub(super) const fn deadline(now: Nanos) -> Nanos {
-    let past_step = Nanos::new(now.as_nanos() % DEADLINE_STEP_NANOS);
-    now.saturating_sub(past_step).saturating_add(SEND_AFTER)
-}
-
 #[cfg(test)]
 mod tests {
     use tollgate_limit::{Mode, Nanos, SHARD_COUNT};
 
-    use super::SEND_AFTER;
+    use super::{Rounds, SEND_AFTER};
     use crate::store::tests::*;
 
     fn just_before(instant: Nanos) -> Nanos {
@@ -93,34 +123,51 @@ mod tests {
     }
 
     #[test]
-    fn changes_within_one_step_are_sent_together_and_in_time() {
+    fn a_round_leaves_time_for_its_delivery() {
+        let lengths = [0, 500, 777, 1_000, 60_000].map(|millis| {
+            let rounds = Rounds::within(Nanos::from_millis(millis));
+            rounds.end(Nanos::ZERO).ceil_millis()
+        });
+        assert_eq!(lengths, [50, 450, 700, 950, 950]);
+    }
+
+    #[test]
+    fn the_changes_of_one_round_are_sent_together_at_its_end() {
         let store = store_of(1);
-        let at = |millis| NOW.saturating_add(Nanos::from_millis(millis));
-        for millis in [1, 49, 50] {
+        let start = store.rounds().end(NOW);
+        let at = |millis| start.saturating_add(Nanos::from_millis(millis));
+        for millis in [0, 1, 949, 950] {
             let request = request(key_in_shard(millis, 1), per_minute(320), 1);
             store.decide(at(millis), &request, Mode::Consume);
         }
-        for (deadline, series) in [(250, 2), (300, 1)] {
+        for (deadline, series) in [(950, 3), (1_900, 1)] {
             assert_eq!(store.next_due(), Some(at(deadline)));
+            assert!(due(&store, just_before(at(deadline))).is_empty());
             assert_eq!(due(&store, at(deadline)).len(), series);
         }
         assert_eq!(store.next_due(), None);
     }
 
     #[test]
-    fn a_few_changes_leave_with_the_oldest_and_many_keep_their_deadlines() {
-        let at = |millis| NOW.saturating_add(Nanos::from_millis(millis));
-        for (shards, sent) in [(64, 64), (65, 1)] {
+    fn a_shard_with_many_changes_does_not_wait_for_the_end_of_the_round() {
+        for (keys, wait) in [(7, 950), (8, 50)] {
             let store = store_of(1);
-            for shard in 0..shards {
-                let request = request(key_in_shard(shard, 1), per_minute(320), 1);
-                store.decide(at(shard.min(1) * 200), &request, Mode::Consume);
+            let start = store.rounds().end(NOW);
+            for number in 0..keys {
+                let request = request(key_in_shard(1, number), per_minute(320), 1);
+                store.decide(start, &request, Mode::Consume);
             }
-            for (millis, sent) in [(249, 0), (250, sent)] {
-                store.gather_due(at(millis));
-                assert_eq!(due(&store, at(millis)).len(), sent);
-            }
+            let deadline = start.saturating_add(Nanos::from_millis(wait));
+            assert_eq!(store.next_due(), Some(deadline));
         }
+    }
+
+    #[test]
+    fn a_round_can_end_early() {
+        let store = store_of(1);
+        store.decide(NOW, &request(key(1), per_minute(320), 1), Mode::Consume);
+        store.end_round(NOW);
+        assert_eq!(due(&store, NOW).len(), 1);
     }
 
     #[test]
@@ -129,7 +176,7 @@ mod tests {
         let wide = request(key(1), per_minute(320), 1);
         store.decide(NOW, &wide, Mode::Consume);
         assert!(!store.has_urgent());
-        let then = NOW.saturating_add(SEND_AFTER);
+        let then = store.rounds().end(NOW);
         assert!(due(&store, just_before(then)).is_empty());
         for _ in 0..8 {
             store.decide(NOW, &wide, Mode::Consume);
