@@ -442,8 +442,15 @@ def _encode(fields: dict[str, Any]) -> bytes:
 
 def _encode_request(fields: dict[str, Any]) -> tuple[bytes, bytes]:
     """The body and the headers. It takes `reading` and `charged` out of `fields`, and sends them as headers."""
-    reading = fields.pop("reading", None)
-    headers = b"tollgate-reading: %b\r\n" % reading.encode() if reading else b""
+    headers = b"tollgate-reading: %b\r\n" % fields.pop("reading").encode()
     if "charged" in fields:
         headers += b"tollgate-charged: %b\r\n" % fields.pop("charged").encode()
-    return _encode(fields), headers + b"tollgate-report: refund\r\n"
+    # As in `check_body`, an encoder would cost more than the usual members do.
+    members = [f'"{name}":{_member(value)}' for name, value in fields.items()]
+    return f"{{{','.join(members)}}}".encode("utf-8", "replace"), headers + b"tollgate-report: refund\r\n"
+
+
+def _member(value: object) -> str:
+    if isinstance(value, str):
+        return _quote(value)
+    return f"[{','.join(map(_member, value))}]" if isinstance(value, list) else _to_json(value)

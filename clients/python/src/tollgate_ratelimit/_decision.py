@@ -8,13 +8,13 @@ from typing import Any, TypedDict
 
 from ._upload import Upload
 
-_RATE_LIMIT_HEADER = re.compile(r"\n((?:x-)?ratelimit[a-z-]*|retry-after|tollgate-degraded): *([^\r]*)", re.IGNORECASE)
-_REPORT_HEADER = re.compile(rb"\ntollgate-report: *([ -~]*)", re.IGNORECASE)
-_FIELDS_HEADER = re.compile(rb"\ntollgate-fields: *([ -~]*)", re.IGNORECASE)
-_WAIT_HEADER = re.compile(rb"\ntollgate-wait: *([0-9]{1,9})", re.IGNORECASE)
+_RATE_LIMIT_HEADER = re.compile(rb"\n((?:x-)?ratelimit[a-z-]*|retry-after|tollgate-degraded): *([^\r]*)")
+_REPORT_HEADER = re.compile(rb"\ntollgate-report: *([ -~]*)")
+_FIELDS_HEADER = re.compile(rb"\ntollgate-fields: *([ -~]*)")
+_WAIT_HEADER = re.compile(rb"\ntollgate-wait: *([0-9]{1,9})")
 _PERMIT_ID = re.compile(rb'"permit_id": *"([^"]*)"')
 _RENEW_MS = re.compile(rb'"renew_ms": *([0-9]{1,9})')
-_WARNING_HEADER = re.compile(rb"\ntollgate-warning: *([ -~]*)", re.IGNORECASE)
+_WARNING_HEADER = re.compile(rb"\ntollgate-warning: *([ -~]*)")
 
 
 class LimitState(TypedDict):
@@ -64,6 +64,7 @@ class Decision:
     """The waits for the request's body, if it has one. Set with `_refunds`."""
 
     def __init__(self, allowed: bool, status: int, head: bytes, body: bytes, unavailable: bool = False) -> None:
+        """The header names in `head` must be in lower case."""
         self.allowed = allowed
         """Whether to proceed."""
         self.status = status
@@ -156,7 +157,10 @@ class Decision:
     @property
     def headers(self) -> dict[str, str]:
         """The rate limit headers for the end user's response, with lower-case names."""
-        return {name.lower(): value for name, value in _RATE_LIMIT_HEADER.findall(self._head.decode("latin-1"))}
+        return {name.decode(): value.decode("latin-1") for name, value in self._header_lines()}
+
+    def _header_lines(self) -> list[tuple[bytes, bytes]]:
+        return _RATE_LIMIT_HEADER.findall(self._head)
 
     def _warning(self) -> str | None:
         """The node's warning about the application's set-up, which is not for the end user."""

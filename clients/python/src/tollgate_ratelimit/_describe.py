@@ -72,10 +72,9 @@ def describe_scope(
 
 
 def _description(peer: str, method: str, target: str, headers: list[str], reading: Reading) -> dict[str, Any]:
-    reading.respell(headers)
     # The server has removed any fragment, so the framework takes a `#` that is left for an ordinary character.
     target = target.replace("#", "%23")
-    return {"peer": peer, "method": method, "target": target, "headers": headers, "reading": reading.header}
+    return {"peer": peer, "method": method, "target": target, "headers": headers, "reading": reading}
 
 
 def _spell(path: bytes) -> str:

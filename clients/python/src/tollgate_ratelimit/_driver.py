@@ -78,23 +78,25 @@ class Driver:
 
     async def _share(self, runtime: _Asyncio | _Trio, call: Call) -> None:
         """Adds the call to this turn's batch, and waits for the end of that."""
-        async with runtime.sharing:
-            batch = runtime.gathering
-            if batch is None or len(batch.members) == MAX_BATCH:
-                batch = runtime.gathering = Batch(self._calls, runtime.library.Event())
-            is_first = not batch.members
-            batch.members.append(call)
-            try:
-                if is_first:
-                    try:
-                        await runtime.library.sleep(0)
-                    finally:
-                        self._start_batch(runtime, batch)
-                await batch.done.wait()
-            except runtime.cancelled:
-                batch.members.remove(call)
-                runtime.spawn(partial(self._withdraw, batch, call), False)
-                raise
+        await runtime.sharing.acquire()
+        batch = runtime.gathering
+        if batch is None or len(batch.members) == MAX_BATCH:
+            batch = runtime.gathering = Batch(self._calls, runtime.library.Event())
+        is_first = not batch.members
+        batch.members.append(call)
+        try:
+            if is_first:
+                try:
+                    await runtime.library.sleep(0)
+                finally:
+                    self._start_batch(runtime, batch)
+            await batch.done.wait()
+        except runtime.cancelled:
+            batch.members.remove(call)
+            runtime.spawn(partial(self._withdraw, batch, call), False)
+            raise
+        finally:
+            runtime.sharing.release()
 
     def _start_batch(self, runtime: _Asyncio | _Trio, batch: Batch) -> None:
         """A batch has a task of its own, because any of its callers may be cancelled."""

@@ -6,6 +6,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from ._errors import RequestError
+from ._reading import Reading
 
 
 class Fields:
@@ -23,28 +24,31 @@ class Fields:
         )
 
     def select(self, description: dict[str, Any]) -> dict[str, Any]:
-        selected = description.copy()
-        selected["fields"] = self.text
+        """Also respells the headers that it keeps, and replaces the `Reading` with its header."""
+        selected, reading = description.copy(), description["reading"]
+        selected["fields"], selected["reading"] = self.text, reading.header
+        selected["headers"] = self._lines(description["headers"], reading)
         if not self._is_all:
             selected["target"] = self._target(description["target"])
-            selected["headers"] = self._lines(description["headers"])
         return selected
 
     def _target(self, target: str) -> str:
         path, _, query = target.partition("?")
         if not query or self._has_whole_query:
             return target
+        if not self._parameters:
+            return f"{path}?"
         pairs = [pair for pair in query.split("&") if unquote(pair.partition("=")[0]) in self._parameters]
         return f"{path}?{'&'.join(pairs)}"
 
-    def _lines(self, headers: list[str]) -> list[str]:
+    def _lines(self, headers: list[str], reading: Reading) -> list[str]:
         lines: list[str] = []
         for at in range(0, len(headers), 2):
             name = headers[at].lower()
-            if name in self._headers:
-                lines += name, headers[at + 1]
+            if name in self._headers or self._is_all:
+                lines += name, reading.respell(name, headers[at + 1])
             elif name == "cookie" and self._cookies:
-                pairs = headers[at + 1].split(";")
+                pairs = reading.respell(name, headers[at + 1]).split(";")
                 lines += name, ";".join(pair for pair in pairs if pair.partition("=")[0].strip() in self._cookies)
         return lines
 

@@ -360,6 +360,8 @@ class RequestChecker:
 class Decisions:
     """The decisions of all limiters about one request. The response has the headers of the strictest."""
 
+    __slots__ = ("_mirror", "_strictest", "admitted_by", "latest", "peer_port", "permits")
+
     def __init__(self, peer_port: int | None) -> None:
         self.peer_port = peer_port
         """Under ASGI, whose servers may take the peer from a header."""
@@ -403,6 +405,14 @@ class Decisions:
     @property
     def headers(self) -> dict[str, str]:
         return {} if self._strictest is None else response_headers(self._strictest)
+
+    @property
+    def header_lines(self) -> list[tuple[bytes, bytes]]:
+        """The same, as ASGI has them."""
+        if self._strictest is None:
+            return []
+        lines = self._strictest._header_lines()
+        return lines if self._strictest.allowed else [*lines, (b"cache-control", b"no-store")]
 
     def add(self, decision: Decision) -> None:
         self.latest = decision

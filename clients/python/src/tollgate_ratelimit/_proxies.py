@@ -30,8 +30,8 @@ class TrustedProxies:
         if not (self._networks if self._is_listed else "uvicorn" in sys.modules):
             return
         peer, headers = description["peer"], description["headers"]
-        values = (headers[at + 1] for at in range(0, len(headers), 2) if headers[at] == "x-forwarded-for")
-        first, *others = (entry.strip() for entry in ",".join(values).split(","))
+        values = [headers[at + 1] for at in range(0, len(headers), 2) if headers[at] == "x-forwarded-for"]
+        first, *others = map(str.strip, ",".join(values).split(","))
         if peer not in first or all(map(self._is_trusted, others)):
             return
         # Without a list, the node takes the last entry from any private peer.

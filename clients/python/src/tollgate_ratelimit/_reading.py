@@ -24,15 +24,13 @@ class Reading(NamedTuple):
     header: str
     parse_cookies: Callable[[str], Iterable[tuple[str, bytes]]] | None = None
 
-    def respell(self, headers: list[str]) -> None:
-        """Gives unusual cookies and Basic credentials their plain spelling. `headers` has names and values in turn."""
-        for index in range(0, len(headers), 2):
-            name, value = headers[index].lower(), headers[index + 1]
-            if name == "cookie" and self.parse_cookies and not _PLAIN_COOKIES.fullmatch(value):
-                pairs = self.parse_cookies(value)
-                headers[index + 1] = "; ".join(f"{_quote(key.encode())}={_quote(it)}" for key, it in pairs)
-            elif name == "authorization" and value[:5].lower() == "basic":
-                headers[index + 1] = _canonical_basic(value)
+    def respell(self, name: str, value: str) -> str:
+        """Gives unusual cookies and Basic credentials their plain spelling. `name` is in lower case."""
+        if name == "cookie" and self.parse_cookies and not _PLAIN_COOKIES.fullmatch(value):
+            return "; ".join(f"{_quote(key.encode())}={_quote(it)}" for key, it in self.parse_cookies(value))
+        if name == "authorization" and value[:5].lower() == "basic":
+            return _canonical_basic(value)
+        return value
 
 
 def _quote(value: bytes) -> str:

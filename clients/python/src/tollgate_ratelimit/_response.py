@@ -12,12 +12,13 @@ from typing import Any
 from ._errors import RequestError
 
 Response = tuple[int, bytes, bytes]
-"""Status, head and body."""
+"""Status, head and body. The head's names are in lower case."""
 
 MAX_RESPONSE_BYTES = 1 << 20
 NOT_HTTP: Response = 0, b"", b""
 _OWN_PREFIXES = b'{"id":"', b'{"permit_id":"', b"HTTP/1."
 _OWN_MEMBERS = {"allowed", "limits", "renewed", "detail"}
+_CAPITALISED_NAME = re.compile(rb"\n[^:A-Z]*[A-Z][^:]*")
 _CHUNKED = re.compile(rb"\ntransfer-encoding:[^\r]*chunked")
 
 
@@ -28,7 +29,8 @@ def parse(received: bytes, is_closed: bool = False) -> tuple[Response, bool] | N
     head, separator, body = received.partition(b"\r\n\r\n")
     if not separator:
         return None
-    lower = head.lower()
+    # A node writes lower case, but a proxy may not.
+    head, lower = _CAPITALISED_NAME.sub(lambda name: name[0].lower(), head), head.lower()
     try:
         status, length = parse_head(head, lower)
         if length >= 0:

@@ -107,7 +107,7 @@ class TollgateMiddleware:
             if message["type"] in _RESPONSE_STARTS:
                 headers = list(message.get("headers", ()))
                 own = {name.lower() for name, _ in headers}
-                headers += (header for header in _encode(decisions.headers) if header[0] not in own)
+                headers += [line for line in decisions.header_lines if line[0] not in own]
                 message = {**message, "headers": headers}
             elif message["type"] == "http.response.body" and not message.get("more_body"):
                 # The application may go on with a background task.
