@@ -245,7 +245,7 @@ def increx(replicas: int = 0) -> Iterator[Server]:
 
 
 @contextmanager
-def like_for_like(replicas: int = 0) -> Iterator[Server]:
+def like_for_like(replicas: int = 0, source: str = REDIS_SCRIPT, arguments: str = f"{LIMIT} 60") -> Iterator[Server]:
     """A Redis that does a node's job: a sliding window, TLS on the network, and an append-only file synced each second."""
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         certificate, key = f"{folder}/redis.pem", f"{folder}/redis.key"
@@ -263,8 +263,8 @@ def like_for_like(replicas: int = 0) -> Iterator[Server]:
             pid, replica = stack.enter_context(servers.redis(REDIS_8_8, *options, "--replicaof", "127.0.0.1", str(tls_port)))
             servers.wait_until(partial(has_synchronised, replica))
             pids.append(pid)
-        [script] = servers.redis_client("redis-cli", port, "SCRIPT", "LOAD", REDIS_SCRIPT)
-        yield TlsRedis(pids, tls_port, f"EVALSHA {script} 1 {KEY} {LIMIT} 60\r\n")
+        [script] = servers.redis_client("redis-cli", port, "SCRIPT", "LOAD", source)
+        yield TlsRedis(pids, tls_port, f"EVALSHA {script} 1 {KEY} {arguments}\r\n")
 
 
 def has_synchronised(replica: int) -> bool:

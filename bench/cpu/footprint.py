@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 from http.client import HTTPConnection
 from multiprocessing import Manager
@@ -28,6 +29,7 @@ from statistics import median
 from threading import Barrier
 
 import compare
+import ordinary
 import rates
 from harness import paired, servers
 
@@ -54,7 +56,7 @@ def millicores(pid: int, seconds: int) -> float:
 
 def light_load(binary: str, options: argparse.Namespace, barrier: Barrier) -> Figures:
     figures = {}
-    with rates.nodes(binary, 3, options.cpus) as group:
+    with ordinary.nodes(binary, 3, ["large"], options.cpus) as group:
         time.sleep(6)  # Gossip about the start ends.
         for rate in (0, 20, 200):
             # The checks of the two sides alternate.
@@ -110,7 +112,7 @@ def idle_keys(binary: str, options: argparse.Namespace, barrier: Barrier) -> Fig
 
 def idle_connections(binary: str, options: argparse.Namespace, barrier: Barrier) -> Figures:
     """Fails unless every check is decided, on the connection that it was meant for."""
-    with rates.nodes(binary, 1, options.cpus) as [server], ExitStack() as stack:
+    with ordinary.nodes(binary, 1, ["large"], options.cpus) as [server], ExitStack() as stack:
         [pid] = server.pids
         before = mebibytes(pid)
 
@@ -183,9 +185,9 @@ def report(measure: Measurement, rounds: int, options: argparse.Namespace) -> No
 
 @contextmanager
 def loaded(binary: str, nodes: int, connections: int, cpus: int) -> Iterator[compare.Server]:
-    with rates.nodes(binary, nodes, cpus) as group:
+    with ordinary.nodes(binary, nodes, ["large"], cpus) as group:
         pids = [pid for server in group for pid in server.pids]
-        yield compare.Server(pids, group[0].port, group[0].request, connections=connections)
+        yield replace(group[0], pids=pids, connections=connections)
 
 
 def report_saturated(options: argparse.Namespace) -> None:

@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Measures the CPU time, wakeups, packets and latency of a check at ordinary rates, where nothing batches.
+"""Compares the CPU time of a check under an ordinary policy with that of a Redis that does the same job.
 
-The servers run one at a time, in shuffled rounds. One client calls each node in turn. The figures include a server's idle
-cost, and the rate 0 shows that cost for each second. Requires Linux and `.ci/install --benchmarks`.
+Both sides are loaded at once, because the host's speed drifts by more than they differ. One client calls each node in
+turn. The figures include a server's idle cost, and the rate 0 shows that cost for each second. Requires Linux and
+`.ci/install --benchmarks`.
 """
 
 import argparse
@@ -12,36 +13,28 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import median, quantiles
+from typing import NamedTuple
 
-import compare
+import ordinary
 from compare import Server
-from harness import fleet, servers
+from harness import paired, servers
 
 Side = Callable[[], AbstractContextManager[list[Server]]]
-# A larger cluster runs as a fleet, in which each node has its own address.
-MAX_DEV_NODES = 5
+WARM_UP_SECONDS = 2
 
 
-@contextmanager
-def nodes(binary: str, count: int, options: argparse.Namespace) -> Iterator[list[Server]]:
-    if count <= MAX_DEV_NODES:
-        with servers.with_quota(binary, count, options.cpus, compare.policies(options.limit)) as cluster:
-            yield [compare.first_node({"nodes": [node]}, compare.check()) for node in cluster["nodes"]]
-        return
-    with fleet.empty_fleet(binary, options.cpus, "[persistence]\n") as large:
-        (large.folder / "policies.toml").write_text(compare.policies(options.limit))
-        large.start(range(count))
-        large.settle()
-        yield [Server([it.process.pid], fleet.PORT, compare.check(), host=it.host) for it in large.members.values()]
+class Cost(NamedTuple):
+    """Of one check. Times are in microseconds."""
 
-
-@contextmanager
-def single(side: compare.Side) -> Iterator[list[Server]]:
-    with side() as server:
-        yield [server]
+    cpu: float
+    wakeups: float
+    packets: float
+    p50: float
+    p99: float
 
 
 def totals(group: list[Server]) -> tuple[float, int, int]:
@@ -72,75 +65,76 @@ def send(group: list[Server], rate: int, seconds: int) -> list[float]:
     return latencies
 
 
-def measure(group: list[Server], rate: int, seconds: int) -> list[float]:
-    send(group, rate, 1)
+def measure(group: list[Server], rate: int, seconds: int) -> Cost:
+    send(group, rate, WARM_UP_SECONDS)
     before = totals(group)
     percentiles = quantiles(send(group, rate, seconds) or [0, 0], n=100, method="inclusive")
-    costs = [(new - old) / (rate or 1) / seconds for old, new in zip(before, totals(group), strict=True)]
-    return [*costs, percentiles[49], percentiles[98]]
+    cpu, wakeups, packets = ((new - old) / (rate or 1) / seconds for old, new in zip(before, totals(group), strict=True))
+    return Cost(cpu, wakeups, packets, percentiles[49], percentiles[98])
 
 
-def sides(options: argparse.Namespace) -> dict[str, Side]:
-    found: dict[str, Side] = {
-        "throttlecrab": partial(single, compare.throttlecrab),
-        "Redis's INCREX": partial(single, compare.increx),
-        "Redis's INCREX and a replica": partial(single, partial(compare.increx, 1)),
-        "Like-for-like Redis": partial(single, compare.like_for_like),
-        "Like-for-like Redis and a replica": partial(single, partial(compare.like_for_like, 1)),
-    }
-    for name, count in [("One node", 1), ("Three nodes", 3)]:
-        found[name] = partial(nodes, options.binary, count, options)
-    return {name: side for name, side in found.items() if options.only.search(name)}
+def sides(options: argparse.Namespace, count: int, cpus: int) -> tuple[Side, Side]:
+    """The baseline, and the measured nodes. Redis has a replica beside a cluster."""
+    earlier = partial(ordinary.nodes, options.earlier, count, options.limits, cpus)
+    baseline = earlier if options.earlier else partial(ordinary.redis, min(count - 1, 1), options.limits)
+    return baseline, partial(ordinary.nodes, options.binary, count, options.limits, cpus)
 
 
-def compare_with_earlier(options: argparse.Namespace) -> None:
-    """Loads both binaries at once, because the host's speed drifts by more than they differ."""
-    for count in options.nodes * options.rounds:
-        with (
-            nodes(options.binary, count, options) as new,
-            nodes(options.earlier, count, options) as old,
-            ThreadPoolExecutor(1) as pool,
-        ):
-            for rate in sorted(options.rates, reverse=True):
-                measured = pool.submit(measure, new, rate, options.seconds)
+def compare_at_rates(options: argparse.Namespace, count: int) -> None:
+    results: dict[int, list[tuple[Cost, Cost]]] = {rate: [] for rate in sorted(options.rates, reverse=True)}
+    baseline, measured = sides(options, count, options.cpus)
+    for _ in range(options.rounds if results else 0):
+        with baseline() as old, measured() as new, ThreadPoolExecutor(1) as pool:
+            for rate, pairs in results.items():
+                first = pool.submit(measure, new, rate, options.seconds)
                 time.sleep(0.5 / (rate or 1))  # The checks of the two sides alternate.
-                old_cpu, old_wakeups, *_, old_p99 = measure(old, rate, options.seconds)
-                cpu, wakeups, *_, p99 = measured.result()
-                print(
-                    f"{count} node(s), {rate}/s: {cpu / old_cpu:.2f} of the CPU; {wakeups:.1f} wakeups against "
-                    f"{old_wakeups:.1f}; p99 {p99:.0f} µs against {old_p99:.0f}"
-                )
+                second = measure(old, rate, options.seconds)
+                pairs.append((second, first.result()))
+    for rate, pairs in reversed(results.items()):
+        before, after = (Cost(*map(median, zip(*costs, strict=True))) for costs in zip(*pairs, strict=True))
+        ratio = paired.Result(before.cpu * 1e3, [new.cpu / old.cpu for old, new in pairs])
+        # The count of packets covers both sides, and Redis sends none.
+        packets = "" if options.earlier else f"{after.packets:.1f}"
+        print(
+            f"| {count} | {rate} | {ratio} | {after.cpu:,.0f}, {before.cpu:,.0f} | {after.wakeups:.1f}, {before.wakeups:.1f} "
+            f"| {packets} | {after.p50:,.0f}, {before.p50:,.0f} | {after.p99:,.0f}, {before.p99:,.0f} |",
+            flush=True,
+        )
+
+
+@contextmanager
+def through_first(side: Side) -> Iterator[Server]:
+    with side() as group:
+        yield replace(group[0], pids=[pid for server in group for pid in server.pids])
+
+
+def compare_saturated(options: argparse.Namespace, count: int) -> None:
+    """A longer run would spend the limit by address."""
+    baseline, measured = (partial(through_first, side) for side in sides(options, count, 1))
+    result = paired.compare(baseline, measured, Server.nanos_per_check, (1, 4), options.rounds)
+    before = result.baseline_nanos / 1e3
+    print(f"| {count} | Saturated | {result} | {before * result.ratio:.1f}, {before:.1f} | | | | |", flush=True)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("binary", help="path of the tollgate binary")
-    parser.add_argument("--earlier", help="path of an earlier binary, as the only baseline")
-    parser.add_argument("--only", type=re.compile, default="", help="a pattern that selects servers")
-    parser.add_argument("--rates", type=int, nargs="+", default=[0, 20, 200, 2000], help="checks per second")
-    parser.add_argument("--limit", type=int, default=compare.LIMIT, help="the nodes' limit for each address")
-    parser.add_argument("--cpus", type=int, default=2, help="CPUs of each node")
-    parser.add_argument("--nodes", type=int, nargs="+", default=[1, 3], help="the sizes to compare with --earlier")
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=int, default=5, help="length of each measurement, after its warm-up")
+    parser.add_argument("--earlier", help="path of an earlier binary, which replaces Redis as the baseline")
+    parser.add_argument("--limits", nargs="+", choices=ordinary.LIMITS, default=ordinary.POLICY, help="of the policy")
+    parser.add_argument("--rates", type=int, nargs="*", default=[0, 20, 200, 2000], help="checks per second")
+    parser.add_argument("--saturated", action="store_true", help="also load the first node as fast as it responds")
+    parser.add_argument("--cpus", type=int, default=1, help="CPUs of each node; Redis has one")
+    parser.add_argument("--nodes", type=int, nargs="+", default=[1, 3], help="the sizes of the clusters")
+    parser.add_argument("--rounds", type=int, default=3, help="each starts new processes")
+    parser.add_argument("--seconds", type=int, default=10, help="length of each measurement, after its warm-up")
     options = parser.parse_args()
     random.seed(1)
-    if options.earlier:
-        compare_with_earlier(options)
-        return
-    chosen = sides(options)
-    results: dict[tuple[int, str], list[list[float]]] = {(rate, name): [] for rate in options.rates for name in chosen}
-    for _ in range(options.rounds):
-        for name in random.sample(list(chosen), len(chosen)):
-            with chosen[name]() as group:
-                for rate in sorted(options.rates, reverse=True):
-                    results[rate, name].append(measure(group, rate, options.seconds))
-    print("| Checks/s | Server | CPU, µs | Wakeups | UDP packets | p50, µs | p99, µs |\n" + "| --- " * 7 + "|")
-    for (rate, name), rounds in results.items():
-        cpu, wakeups, packets, p50, p99 = zip(*rounds, strict=True)
-        cpu_range, p99_range = (f"{median(values):,.0f} ({min(values):,.0f}-{max(values):,.0f})" for values in (cpu, p99))
-        counts = f"{median(wakeups):.1f} | {median(packets):.1f}"
-        print(f"| {rate} | {name} | {cpu_range} | {counts} | {median(p50):,.0f} | {p99_range} |")
+    print("Each pair of figures is that of the nodes, and that of the baseline.\n")
+    print("| Nodes | Checks/s | Relative CPU (range) | CPU, µs | Wakeups | UDP packets | p50, µs | p99, µs |\n" + "| --- " * 8 + "|")
+    for count in options.nodes:
+        compare_at_rates(options, count)
+        if options.saturated:
+            compare_saturated(options, count)
 
 
 if __name__ == "__main__":

@@ -7,8 +7,10 @@ The limiter's server counts too. Each pair shares one CPU, and wrk has another. 
 import argparse
 import os
 import re
+import shutil
 import socket
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -20,11 +22,11 @@ from harness import paired, servers
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 REQUEST = message(f"GET {TARGET}", BROWSER_HEADERS | {"x-forwarded-for": KEY})
-GO_SERVICE = CHECKOUT / "target/go-service"
+GO_SERVICE = "target/go-service"
 # The command of each service, and the folder of its package.
 SERVICES = {
     "Express": (("node", f"{CHECKOUT}/bench/cpu/services/express.js"), "clients/node"),
-    "Go": ((str(GO_SERVICE),), "clients/go"),
+    "Go": ((f"{{checkout}}/{GO_SERVICE}",), "clients/go"),
     "FastAPI": (("frameworks-python", "-B", f"{CHECKOUT}/bench/cpu/services/fastapi_app.py"), "clients/python/src"),
 }
 WARM_UP_SECONDS = 6
@@ -41,7 +43,8 @@ class Service(Server):
 
 @contextmanager
 def service(name: str, url: str, limiter: int, checkout: Path, connections: int) -> Iterator[Server]:
-    command, package = SERVICES[name]
+    template, package = SERVICES[name]
+    command = (part.format(checkout=checkout.resolve()) for part in template)
     with servers.listening(*command, url, str(checkout.resolve() / package)) as (pid, port):
         yield Service([pid, limiter], port, REQUEST, connections=connections)
 
@@ -60,6 +63,14 @@ def on_tollgate(name: str, connections: int, binary: str, checkout: Path = CHECK
             yield server
 
 
+def build_go_service(checkout: Path) -> None:
+    """Builds today's service with the checkout's package."""
+    with tempfile.TemporaryDirectory() as folder:
+        shutil.copytree(CHECKOUT / "bench/cpu/services/go", folder, dirs_exist_ok=True)
+        subprocess.run(["go", "mod", "edit", f"-replace=tollgate={checkout}/clients/go"], cwd=folder, check=True)
+        subprocess.run(["go", "build", "-o", checkout / GO_SERVICE], cwd=folder, check=True)
+
+
 def latency_ratio(baseline: Server, measured: Server) -> float:
     """Of the medians, at 500 requests a second, in interleaved runs."""
     latencies: tuple[list[float], list[float]] = [], []
@@ -74,7 +85,8 @@ def latency_ratio(baseline: Server, measured: Server) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("binary", help="path of the tollgate binary")
-    parser.add_argument("--earlier", type=Path, help="a checkout whose Node and Python packages replace Redis as the baseline")
+    parser.add_argument("--earlier", type=Path, help="a checkout whose packages replace Redis as the baseline")
+    parser.add_argument("--earlier-binary", help="the node of that baseline, if it is not the same")
     parser.add_argument("--connections", type=int, default=64, help="with 1, latencies are compared too")
     parser.add_argument("--only", type=re.compile, default="", help="a pattern that selects services")
     parser.add_argument("--rounds", type=int, default=4, help="number of rounds per row")
@@ -85,11 +97,12 @@ def main() -> None:
     print("| Service | Relative CPU (range of rounds) | Baseline |\n| --- | --- | --- |")
     for name in filter(options.only.search, SERVICES):
         if name == "Go":
-            if options.earlier:
-                continue
-            subprocess.run(["go", "build", "-C", CHECKOUT / "bench/cpu/services/go", "-o", GO_SERVICE], check=True)
+            for checkout in filter(None, (CHECKOUT, options.earlier)):
+                build_go_service(checkout.resolve())
         measured = partial(on_tollgate, name, options.connections, options.binary)
-        baseline = partial(measured, options.earlier) if options.earlier else partial(on_redis, name, options.connections)
+        baseline = partial(on_redis, name, options.connections)
+        if options.earlier:
+            baseline = partial(on_tollgate, name, options.connections, options.earlier_binary or options.binary, options.earlier)
         runs = (WARM_UP_SECONDS, options.seconds)
         result = paired.compare(baseline, measured, Server.nanos_per_check, runs, options.rounds)
         print(f"| {name} | {result} | {result.baseline_nanos / 1e3:,.0f} µs |", flush=True)
