@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::{Args, builder::ArgPredicate};
 use jiff::tz::TimeZone;
 use tollgate_events::usage::Period;
 
-use super::{ConnectionArguments, READ_TOKEN};
+use super::{ConnectionArguments, READ_TOKEN, connection::DEFAULT_URL};
 
 #[derive(Debug, Args)]
 pub(crate) struct EventsArguments {
@@ -20,6 +20,8 @@ pub(crate) struct EventsArguments {
 #[derive(Debug, Args)]
 // Here, `--to` is the end of the period.
 #[command(mut_arg("to", |flag| flag.long("node").conflicts_with("files")))]
+// Files need no node, so `TOLLGATE_TO` does not matter to them.
+#[command(mut_arg("to", |flag| flag.default_value_if("files", ArgPredicate::IsPresent, DEFAULT_URL)))]
 #[command(mut_arg("token_file", |flag| flag.help(READ_TOKEN)))]
 pub(crate) struct UsageArguments {
     /// Event files or data directories of all nodes, to read instead of asking the cluster; - reads standard input

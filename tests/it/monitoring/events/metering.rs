@@ -25,6 +25,7 @@ fn reported(dev: &Dev) -> (Sums, String) {
     let files = files(&dev.folder.join("events"));
     let output = tollgate()
         .args(["usage", "--csv"])
+        .env("TOLLGATE_TO", "files need no node")
         .args(&files)
         .args(&files)
         .output()
