@@ -362,7 +362,7 @@ pub(crate) struct CertsIssueArguments {
     /// Issue a client certificate with this name
     #[arg(long, value_name = "NAME")]
     pub(crate) client: Option<String>,
-    /// Let the client reserve, settle, refund, acquire, release and report, which can lift limits
+    /// Let the client reserve, settle, acquire, pause and refund any check, which can lift limits
     #[arg(long, conflicts_with = "node")]
     pub(crate) allow_adjust: bool,
     /// Directory containing the CA created by `certs init`

@@ -15,7 +15,8 @@ operator token, so do not start a node while it names a team's token.
 Exit codes:
   0    Success
   1    A negative result, such as a refused check or a failed test
-  2    Invalid arguments, configuration or files, or the node rejected the request
+  2    Invalid arguments, configuration or files, or the node rejected the request. Also a node
+       that `check` cannot reach, or that does not answer a report of `follow`
   3    A port is in use, the data directory is locked or unwritable, a member is too old, the node
        or the key's owner is unreachable, or a change cannot be saved
   141  The output's reader stopped early, as `head` does";
@@ -145,16 +146,23 @@ uses neither a proxy nor a path prefix.
 a limit that is in shadow mode, counts statuses or limits concurrency. --json prints `passed`,
 `problems`, `checks`, `failed`, `slowest_ms`, `saw_fault`, `limits` and `seconds`.
 
-A key's excess is what it got beyond a backtest of the same checks, without the flag `degraded`. For
-a sliding window or log, it is what the fullest window holds beyond the limit. Its bound adds up:
-  Crashes     For each failover or further owner, max(1, limit / 32) and 100 ms of the key's checks,
-              or the whole limit if the window is under 2 s
-  Two owners  What a standby admitted without the flag, if the owner decided again within 2 s
-  Tolerance   That share of `exact`, and after a fault also of the limit
-  Timing      If charges expire during the run, the key's checks in one slice, a twentieth of the
-              run and the slowest response time; not for the excess of a sliding window or log
-The bound of a shortfall has the last two terms, the cost of each attempt that got no response, and
-100 ms of the key's checks for each failover, and once more if another limit refused one of them.";
+A key's excess is the units admitted without the flag `degraded`, beyond those that an exact limiter
+admits. For a sliding window or log, it is the units above the limit in the fullest window. A key's
+shortfall is the most units by which the cluster ever fell behind the exact limiter.
+
+The test fails if a key's excess or shortfall is above its bound, which is the sum of these terms:
+  Excess only
+    Crashes     For each failover or further owner: max(1, limit / 32), plus 100 ms of the key's
+                checks. If the window is under 2 s, the whole limit instead
+    Two owners  What a standby admitted without the flag, if the owner decided again within 2 s
+  Shortfall only
+    Lost        The cost of each attempt that got no response
+    In flight   100 ms of the key's checks for each failover, and another 100 ms if a different
+                limit refused one of the key's checks
+  Both
+    Tolerance   The limit's tolerance times `exact`; after a fault, times `exact` plus the limit
+    Timing      If charges expire during the run: the key's checks in one slice, a twentieth of the
+                run and the slowest response time. Not for the excess of a sliding window or log";
 
 pub(super) const COMPLETIONS: &str = "\
 For Bash, add `source <(tollgate completions bash)` to ~/.bashrc.";
