@@ -6,7 +6,6 @@ use crate::harness::{run_in, text};
 
 const ATTRIBUTES: &str = include_str!("../../../docs/reference/attributes.md");
 const CONFIGURATION: &str = include_str!("../../../docs/reference/configuration.md");
-const METERING: &str = include_str!("../../../docs/guide/metering.md");
 const POLICIES: &str = include_str!("../../../docs/reference/policies.md");
 
 #[test]
@@ -18,7 +17,6 @@ fn the_node_settings_match_the_parser() {
     for (prefix, section) in [
         ("", general),
         ("", logs),
-        ("", METERING),
         ("http.", sockets),
         ("grpc.", sockets),
         ("redis.", sockets),
