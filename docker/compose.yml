@@ -3,7 +3,7 @@
 #   docker-compose -f docker/compose.yml up -d
 #   docker-compose -f docker/compose.yml exec n1 /tollgate status
 #
-# The HTTP ports are published on 127.0.0.1:7611 to 7615. See docs/guide/deploy.md.
+# The HTTP ports are published on 127.0.0.1:7611 to 7615. See docs/guide/docker.md.
 
 x-keygen: &keygen
   image: tollgate:0.12.0

@@ -1,4 +1,4 @@
-//! The image and the Compose file are what `docs/guide/deploy.md` says.
+//! The image and the Compose file are what `docs/guide/docker.md` says.
 
 use std::{
     fs,
