@@ -13,6 +13,7 @@ use tollgate_sim::{
 use crate::{
     asking::{HOUR, act, ask, limit, reserve, settling, window},
     cluster::{Cluster, wait_until},
+    deploys::separate,
 };
 
 /// So many that a charge of one unit is not urgent.
@@ -250,4 +251,61 @@ fn an_idle_node_soon_notices_that_it_is_cut_off() {
         });
         assert!(took <= millis(2_300), "{took:?} in phase {phase}");
     }
+}
+
+/// The longest that a node takes to notice that it is in the largest possible minority.
+fn time_to_notice_minority(nodes: u8, checks_a_second: u32, seed: u64) -> Duration {
+    let run = Simulation::run(seed, async |simulation| {
+        let settings = Settings {
+            limits: vec![limit("user", UNITS, window(HOUR))],
+            timeouts: Timeouts::adaptive(),
+            spans: None,
+        };
+        let rig = Rig::new(simulation, settings).unwrap();
+        rig.start_all(nodes).unwrap();
+        sleep(20 * SECOND + millis(170 * seed)).await;
+        let seats = Vec::from_iter(1..=nodes);
+        let (minority, majority) = seats.split_at(usize::from(nodes - 1) / 2);
+        let minority_nodes = Vec::from_iter(minority.iter().map(|it| rig.node(Seat(*it)).unwrap()));
+        for node in minority_nodes
+            .iter()
+            .filter(|_| checks_a_second > 0)
+            .cloned()
+        {
+            tokio::spawn(async move {
+                for key in 0..u32::MAX {
+                    ask(&node, &[("user", &key.to_string())], 1).await;
+                    sleep(SECOND / checks_a_second).await;
+                }
+            });
+        }
+        separate(&rig, minority, majority);
+        let start = rig.network().now();
+        let have_noticed = || minority_nodes.iter().all(|node| node.status().minority);
+        wait_until("the minority", have_noticed).await;
+        rig.network().now() - start
+    });
+    run.unwrap().output
+}
+
+/// A check that is forwarded to the other side reveals the split. An idle node needs a probe or a ping to go there.
+fn assert_minority_notices(nodes: u8, seeds: u64) {
+    for seed in 0..seeds {
+        let [busy, idle] = [20, 0].map(|rate| time_to_notice_minority(nodes, rate, seed));
+        assert!(
+            busy <= 2 * SECOND && idle <= 5 * SECOND,
+            "{busy:?}, {idle:?} with seed {seed}"
+        );
+    }
+}
+
+#[test]
+fn two_of_five_notice_a_split_in_time() {
+    assert_minority_notices(5, 4);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn five_of_eleven_notice_a_split_in_time() {
+    assert_minority_notices(11, 8);
 }
