@@ -9,11 +9,13 @@ import (
 	"strconv"
 	"strings"
 	"sync/atomic"
+	"time"
 )
 
 const (
 	maxBatch       = 32      // the most checks that a node takes in one batch
 	maxMemberBytes = 4 << 10 // a larger body needs room in the node's request budget
+	busyWithin     = 250 * time.Microsecond
 	batchType      = "application/http"
 	readingHeader  = "Tollgate-Reading"
 	reportHeader   = "Tollgate-Report"
@@ -42,8 +44,10 @@ func (c *call) mayShare(body []byte) bool {
 
 // tryTogether is try, in a batch if other goroutines are about to check too.
 func (t *transport) tryTogether(ctx context.Context, call *call, node *node, body []byte) (*response, bool, error) {
+	// On one CPU, a node can respond before any other goroutine has run, so a recent response is a sign of load too.
+	isBusy := len(t.active) > 1 || node.health.heardAt.after(clock()-busyWithin)
 	// A node that withdraws checks also takes batches.
-	if len(t.active) < 2 || t.hasNoBatches.Load() || !call.mayShare(body) || !node.health.withdraws.Load() {
+	if !isBusy || t.hasNoBatches.Load() || !call.mayShare(body) || !node.health.withdraws.Load() {
 		return t.try(ctx, call, node, body)
 	}
 	b, index := node.join(call, body)
