@@ -107,7 +107,7 @@ def test_three_replicas_share_the_limits_and_outlive_a_node(tmp_path):
     # No busy machine makes a node give up on a key's owner before it has died.
     settings = f"check_deadline_ms = {PATIENCE * 200}\nforward_timeout_ms = {PATIENCE * 50}\n" + block("seeds =")
     settings = re.sub(r"10\.0\.0\.(\d):7601", lambda host: f"127.0.0.1:{quic[int(host[1]) - 1]}", settings)
-    start, wait = block("tollgate node"), block("tollgate wait").splitlines()[0]
+    start, wait = block("tollgate node --config"), block("tollgate wait").splitlines()[0]
 
     def variables(index):
         """As the guide sets them, with this host's node first."""
