@@ -11,7 +11,10 @@ import (
 	"time"
 )
 
-const idleTimeout = 60 * time.Second // a node closes idle connections after 75 seconds
+const (
+	idleTimeout   = 60 * time.Second // a node closes idle connections after 75 seconds
+	sweepInterval = 10 * time.Second
+)
 
 var buffers = sync.Pool{New: func() any { return new(bytes.Buffer) }}
 
@@ -91,6 +94,7 @@ func (c *conn) closeWrite() bool {
 type pool struct {
 	idle      chan *conn
 	isClosing atomic.Bool // until the next call, connections that become idle are closed too
+	isSwept   atomic.Bool // a timer will close those that expire
 }
 
 // take returns nil if no connection is idle.
@@ -112,7 +116,12 @@ func (p *pool) take() *conn {
 }
 
 func (p *pool) put(c *conn) {
-	if c.idleSince = clock(); c.isSpent {
+	c.idleSince = clock()
+	p.keep(c)
+}
+
+func (p *pool) keep(c *conn) {
+	if c.isSpent {
 		c.close()
 		return
 	}
@@ -120,9 +129,24 @@ func (p *pool) put(c *conn) {
 	case p.idle <- c:
 		if p.isClosing.Load() {
 			p.closeIdle()
+		} else if !p.isSwept.Load() && !p.isSwept.Swap(true) {
+			time.AfterFunc(sweepInterval, p.sweep)
 		}
 	default:
 		c.close()
+	}
+}
+
+// sweep closes the connections that no call has needed, as those to a backup node after a failover.
+func (p *pool) sweep() {
+	p.isSwept.Store(false)
+	for range len(p.idle) {
+		select {
+		case c := <-p.idle:
+			c.isSpent = !c.isOpen()
+			p.keep(c)
+		default:
+		}
 	}
 }
 
