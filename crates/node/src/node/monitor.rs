@@ -446,9 +446,7 @@ fn send_routine_pings(node: &Node, now: Nanos, peers: &[&Peer<'_>]) -> bool {
     for peer in peers.first().into_iter().chain(to_measure) {
         peer.link.ping(now);
     }
-    to_measure
-        .or(peers.first().filter(needs_measuring))
-        .is_some()
+    to_measure.is_some() || peers.first().as_ref().is_some_and(needs_measuring)
 }
 
 /// Once an active peer's reply is overdue, pings [`WITNESSES`] others. With two such peers this node may have
