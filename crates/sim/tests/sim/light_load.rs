@@ -267,11 +267,8 @@ fn time_to_notice_minority(nodes: u8, checks_a_second: u32, seed: u64) -> Durati
         let seats = Vec::from_iter(1..=nodes);
         let (minority, majority) = seats.split_at(usize::from(nodes - 1) / 2);
         let minority_nodes = Vec::from_iter(minority.iter().map(|it| rig.node(Seat(*it)).unwrap()));
-        for node in minority_nodes
-            .iter()
-            .filter(|_| checks_a_second > 0)
-            .cloned()
-        {
+        for node in minority_nodes.iter().filter(|_| checks_a_second > 0) {
+            let node = Arc::clone(node);
             tokio::spawn(async move {
                 for key in 0..u32::MAX {
                     ask(&node, &[("user", &key.to_string())], 1).await;
