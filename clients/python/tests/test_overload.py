@@ -143,9 +143,10 @@ def test_a_host_without_ipv6_has_no_shortage(monkeypatch):
     def connect(*_):
         raise OSError(errno.EADDRNOTAVAIL, "no source address")
 
+    port = free_port()
     fail_connects(monkeypatch, errno.EADDRNOTAVAIL)
     monkeypatch.setattr(socket.socket, "connect", connect)
-    with Client(f"http://[::1]:{free_port()}") as client:
+    with Client(f"http://[::1]:{port}") as client:
         assert client.check().unavailable
 
 

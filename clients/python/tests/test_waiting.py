@@ -165,10 +165,11 @@ def test_a_wait_moves_from_a_stalled_node_and_counts_once(tmp_path, new_client, 
                 assert call.result(PATIENCE / 4) == {"quota": 1, "running": 1}
             finally:
                 first.send_signal(signal.SIGCONT)
-        with direct.permit(USER, max_wait=PATIENCE) as last:
-            # Just after a stall, the node may use its fallback, which has counters of its own.
-            quota = 1 + (last.limits[0]["decided_by"] == "owner")
-        assert [used(port) for port in ports] == [{"quota": quota, "running": 0}, {"quota": 1, "running": 0}]
+        # Just after a stall, the node may use its fallback, whose charges reach its counters a little later.
+        wait_until(lambda: direct.check(USER, peek=True).limits[0]["decided_by"] == "owner")
+        with direct.permit(USER, max_wait=PATIENCE):
+            pass
+        assert [used(port) for port in ports] == [{"quota": 2, "running": 0}, {"quota": 1, "running": 0}]
 
 
 @pytest.mark.parametrize("cause", ["no other node is up", "the node cannot withdraw"])
