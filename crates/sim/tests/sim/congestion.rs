@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::sleep;
+use tokio::time::{advance, sleep};
 use tollgate_node::Timeouts;
 use tollgate_sim::rig::{Rig, Seat};
 
@@ -71,6 +71,26 @@ fn many_silent_members_keep_their_slots_for_a_while() {
         many.for_each(|seat| drop(rig.crash(Seat(seat))));
         let are_removed = || entry.view().placement.members().len() == 8;
         rig.wait_until("the crashed members are removed", PATIENCE, are_removed)
+            .await
+            .unwrap();
+    });
+}
+
+/// On a starved host, nodes stall and rejoin, and their search for the cluster times out.
+#[test]
+fn a_node_that_finds_no_peer_after_a_stall_keeps_its_members_for_a_while() {
+    run(12, Timeouts::adaptive(), async |rig| {
+        let entry = rig.node(Seat(1)).unwrap();
+        let before = entry.view().identity.generation;
+        rig.network().drop_where(|_| true);
+        advance(Duration::from_secs(10)).await;
+        sleep(Duration::from_secs(25)).await;
+        let view = entry.view();
+        assert!(view.identity.generation > before && view.own.is_some());
+        assert_eq!(view.placement.members().len(), 12);
+
+        let are_removed = || entry.view().members.is_empty();
+        rig.wait_until("the silent members are removed", PATIENCE, are_removed)
             .await
             .unwrap();
     });

@@ -238,6 +238,9 @@ impl LocalMember {
     /// A rejoin keeps the membership, but starts SWIM without peers. The new SWIM may never learn of a peer that has
     /// stopped meanwhile, and would then never report it down. So every peer that SWIM does not list as up counts as
     /// reported down.
+    ///
+    /// If that is most peers, the search has probably failed, as on a starved host. They then get the patience that SWIM
+    /// would have had with them.
     fn mark_vanished_peers_down(&mut self, now: Nanos) {
         let up: BTreeSet<_> = self.swim.up_peers().map(|it| &it.node).collect();
         let vanished: Vec<_> = self
@@ -245,8 +248,12 @@ impl LocalMember {
             .filter(|it| !up.contains(&it.node))
             .cloned()
             .collect();
+        let reported_at = match 2 * vanished.len() > self.peers().count() {
+            true => now.saturating_add(self.congestion().patience()),
+            false => now,
+        };
         for identity in vanished {
-            self.membership.handle_down(now, &identity);
+            self.membership.handle_down(reported_at, &identity);
         }
     }
 
