@@ -105,6 +105,8 @@ pub(crate) struct RoutedAdjustment {
     pub(crate) queued_at: Nanos,
     /// When its charger was last found to be absent, or else `queued_at`.
     pub(crate) charger_absent_at: Nanos,
+    /// Whether it has waited for a charger that was a member, but neither responsive nor the owner.
+    pub(crate) has_awaited_charger: bool,
     pub(crate) rejection: Option<Rejection>,
 }
 
@@ -115,6 +117,7 @@ impl RoutedAdjustment {
             stop,
             queued_at: now,
             charger_absent_at: now,
+            has_awaited_charger: false,
             rejection: None,
         }
     }

@@ -241,7 +241,10 @@ impl AdjustmentRouter {
                     .queue_adjustment(now, adjustment.stop, envelope, room)
                     .map(|_| Delivery::Pending);
             }
-            Step::AwaitCharger => return Err(AdjustmentRejected(room)),
+            Step::AwaitCharger => {
+                adjustment.has_awaited_charger = true;
+                return Err(AdjustmentRejected(room));
+            }
             Step::AwaitReturn => {
                 // The link's end counted as a rejection.
                 (adjustment.charger_absent_at, adjustment.rejection) = (now, None);
@@ -339,10 +342,12 @@ impl AdjustmentRouter {
         let must_give_up = waited >= MINORITY_TIMEOUT
             || self.local.backlog.is_half_full()
             || routes.view.phase() == Phase::Leaving;
+        let is_charged_beside_owner =
+            matches!(adjustment.stop, Stop::Credit(_)) || adjustment.has_awaited_charger;
         let may_have_charge = match (adjustment.stop, self.statuses.absences.age_of(now, boot)) {
             (Stop::Fallback(_) | Stop::Standby(_), Some(_)) => true,
             // The owner starts to wait only once it has lost the charger too.
-            (Stop::Credit(_), Some(absence)) if absence < NEWS_DELAY => true,
+            (_, Some(absence)) if is_charged_beside_owner && absence < NEWS_DELAY => true,
             (_, Some(absence)) => charge_age < absence,
             (_, None) => is_fallback && waited < NEWS_DELAY,
         };

@@ -28,6 +28,13 @@ fn each_fallback_keeps_the_ledger_through_a_stall_and_a_split() {
     }
 }
 
+/// The node that is cut off grants the permit as an owner. The node that gets the release loses
+/// that member a moment before the real owner does.
+#[test]
+fn a_release_waits_until_the_owner_knows_of_the_split() {
+    assert_eq!(assert_wide_ledgers(25..26), 1);
+}
+
 #[test]
 fn a_claim_whose_response_a_split_has_lost_reaches_the_warnings_of_the_bill() {
     assert_wide_ledgers(153..154);
