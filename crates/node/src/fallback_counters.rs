@@ -58,6 +58,8 @@ impl FallbackCounters {
                 max_bytes: MAX_STORE_BYTES,
                 // Owners merge counts by the id of the store that wrote them, so this id differs from the main store's.
                 writer: config.writer.wrapping_add(u64::MAX / 2),
+                // So do its permits' ids, of which the lower 48 bits count. Otherwise a release could free two permits.
+                first_permit: config.first_permit.wrapping_add(1 << 47),
                 ..config
             }),
             in_use: AtomicBool::new(false),
@@ -260,4 +262,30 @@ pub(crate) struct FallbackVerdicts {
 fn with_rule(limit_check: &LimitCheck, rule: Rule) -> CounterRequest {
     let CounterRequest { key, cost, .. } = limit_check.request();
     CounterRequest { key, rule, cost }
+}
+
+#[cfg(test)]
+mod tests {
+    use tollgate_limit::{Algorithm, Concurrency, Cost, Window};
+
+    use super::*;
+
+    #[test]
+    fn the_release_of_a_fallback_permit_frees_none_of_the_main_store() {
+        let config = StoreConfig::default();
+        let (main, fallback) = (Store::new(&config), FallbackCounters::new(config));
+        let ttl = Window::new(Nanos::from_millis(60_000)).unwrap();
+        let request = CounterRequest {
+            key: KeyHash::from_halves(1, 1),
+            rule: Rule::new(Algorithm::Concurrency(Concurrency { limit: 5, ttl })),
+            cost: Cost::ONE,
+        };
+        let (now, age) = (Nanos::from_millis(100_000), Nanos::ZERO);
+        let permits = [
+            fallback.force_charge(now, &request, Mode::Consume),
+            main.decide(now, &request, Mode::Consume),
+        ];
+        let release = |slice| main.adjust(now, &request, Change::Rollback { slice, age });
+        assert_eq!(permits.map(|it| release(it.charged_slice)), [false, true]);
+    }
 }
