@@ -32,11 +32,11 @@ use std::cmp::Reverse;
 use smallvec::SmallVec;
 use tollgate_limit::{
     Nanos, Window,
-    series::{BASELINE_WRITER, BucketWriters, SeriesRef, SeriesUpdate, SeriesWords},
+    series::{BASELINE_WRITER, BucketWriters, SeriesRef, SeriesUpdate, SeriesWords, span::Span},
 };
 
 use self::{
-    encoding::{BucketState, MAX_OTHER_WRITERS, encode_other_writers},
+    encoding::{BucketState, MAX_OTHER_WRITERS, decode_other_writers, encode_other_writers},
     estimate::{Estimate, Estimates},
     progress::{VersionVector, WriterProgress},
 };
@@ -221,8 +221,9 @@ impl TotalChange {
         // `update.before()` is all series until now, and `deleted_before` the writers that were deleted until now.
         let own = WriterProgress::new(writers.local, stored.progress);
         let old_series = estimate::decode_all(update.before(), now, own);
-        let others_progress =
+        let mut others_progress =
             estimate::remote_progress(&old_series, writers.local, writers.deleted_before);
+        others_progress.merge(refunds_since_restart(update));
         let elapsed = now.saturating_sub(total.updated_at);
         let old_level = stored.level_after(elapsed, stored.capped_limit(rate_cap));
         let old_total = Estimate {
@@ -273,6 +274,28 @@ impl TotalChange {
         }
         *total.updated_at = now;
     }
+}
+
+/// The refunds that other series already list for a writer whose progress has just started again.
+///
+/// While the writer's old series was stored, merges ignored the progress of its new start. The total took the lowest
+/// bound, so it has those refunds, but not those charges.
+fn refunds_since_restart(update: SeriesUpdate<'_>) -> impl Iterator<Item = WriterProgress> {
+    let start_of = |series: SeriesRef<'_>| layout::progress_of(series.words).started_at;
+    let new_start = update.new.map(start_of);
+    let has_restarted = update
+        .old
+        .is_some_and(|old| Some(start_of(old)) != new_start);
+    // Merges accept any start of a sum.
+    let is_sum = Span::of(update.writer).is_sum();
+    let others = update.unchanged().filter(move |_| has_restarted && !is_sum);
+    others
+        .flat_map(|series| decode_other_writers(series.words))
+        .filter(move |it| it.writer == update.writer && Some(it.progress.started_at) == new_start)
+        .map(|mut listed| {
+            listed.progress.charged = 0;
+            listed
+        })
 }
 
 /// The tier of `new`, if the total must switch to it. The tier that was charged last wins, and any tier wins over none.

@@ -189,10 +189,13 @@ pub(crate) fn counts_of<'a>(params: &SlidingWindow, series: SeriesRef<'a>) -> &'
     ring::read(grid_of(params), series.words).0
 }
 
-/// When the slice of the last charge leaves the window, on the local clock.
+/// When the last charge has left the window of a total, wherever that total's slices begin. On the local clock.
+///
+/// If the series were dropped any sooner, the total would keep its units in the oldest slice, and take them for its own.
 pub(crate) fn expires_at(params: &SlidingWindow, series: SeriesRef<'_>) -> Nanos {
-    let grid = grid_of(params);
-    grid.expiry_of(grid.slice_at(series.to_local_clock(series.updated_at)))
+    let ring_length = grid_of(params).expiry_of(0);
+    let last_charge = series.to_local_clock(series.updated_at);
+    last_charge.saturating_add(ring_length)
 }
 
 /// The sum of several series in local slices, including slices that the local ring does not hold.

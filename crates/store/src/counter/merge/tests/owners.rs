@@ -184,6 +184,26 @@ fn an_uncharged_bucket_does_not_set_the_drain_rate() {
     }
 }
 
+/// Node 0 has node 1's empty series. It learns of node 1's refund from node 2's level first, and then from node 1.
+#[test]
+fn a_refund_applies_once_if_another_level_includes_it_first() {
+    for rule in [token_bucket(), leaky_bucket()] {
+        let [mut first, mut second, mut third] = [0, 1, 2].map(|number| Node::new(rule, number, 0));
+        second.refund(START, 1, Nanos::ZERO);
+        merge_all(&mut first, START, &second.send(START), &[]);
+        first.charge(START, 3, 0);
+        merge_all(&mut second, START, &first.send(START), &[]);
+        second.refund(START, 2, Nanos::ZERO);
+        second.charge(START, 1, 0);
+        merge_all(&mut third, START, &second.send(START), &[]);
+        third.charge(START, 4, 0);
+        for sent in third.send(START).iter().rev() {
+            first.merge(START, sent);
+        }
+        assert_eq!(first.used(START), 6);
+    }
+}
+
 /// Ten reservations of 4 are settled at 1 each after a rolling restart.
 #[test]
 fn the_next_owner_refunds_what_charges_still_contribute() {

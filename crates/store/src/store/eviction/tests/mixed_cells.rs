@@ -1,6 +1,6 @@
 //! Eviction in a shard with every kind and length of cell, and several cells for one key.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use tollgate_limit::{
@@ -11,20 +11,20 @@ use tollgate_limit::{
 use super::{EvictionClass, recovery};
 use crate::store::{
     adjust,
-    cell::{self, Role},
+    cell::{self, AccountKind, Role},
     shard::Shard,
     tests::{BUDGET, NOW, key_in_shard, one, refund_at, rule, window},
 };
 
-/// A key, and the `meta` and window words that distinguish its cells.
-type CellId = (KeyHash, u64, u64);
+/// A key, the cell's account, and the `meta` and window words that distinguish the key's cells.
+type CellId = (KeyHash, AccountKind, u64, u64);
 
-fn usages(shard: &Shard, now: Nanos) -> HashMap<CellId, EvictionClass> {
+fn usages(shard: &Shard, now: Nanos) -> BTreeMap<CellId, EvictionClass> {
     let at = shard.clock(now);
     let usages = shard.table.cells().filter_map(|(_, cell)| {
         let key = KeyHash::from_halves(cell[0], cell[1]);
         // Ignore the full-slice flag, the mark and the version.
-        let id = (key, cell[2] & 0x7eff, cell[3]);
+        let id = (key, cell::account_of(cell).kind, cell[2] & 0x7eff, cell[3]);
         Some((id, EvictionClass::of(&shard.table, cell, at)?))
     });
     usages.collect()
@@ -89,24 +89,24 @@ fn act(shard: &mut Shard, now: Nanos, request: &CounterRequest, operation: u8) {
     adjust::apply(shard, now, request, change, 1);
 }
 
-/// Checks the eviction order. The written key is skipped, because the operation itself adds and
-/// removes its cells.
+/// Checks the eviction order, which ranks live cells only within their account. The written key is skipped, because the
+/// operation itself adds and removes its cells.
 fn check_order(
-    before: &HashMap<CellId, EvictionClass>,
-    after: &HashMap<CellId, EvictionClass>,
+    before: &BTreeMap<CellId, EvictionClass>,
+    after: &BTreeMap<CellId, EvictionClass>,
     written: KeyHash,
 ) -> Result<(), TestCaseError> {
-    let others = before.iter().filter(|((key, _, _), _)| *key != written);
+    let others = before.iter().filter(|((key, ..), _)| *key != written);
     let (kept, evicted): (Vec<_>, Vec<_>) = others.partition(|(id, _)| after.contains_key(*id));
     let is_full = |usage: &EvictionClass| matches!(usage, EvictionClass::AtLimit { .. });
     let is_empty = |usage: &EvictionClass| *usage == EvictionClass::Empty;
-    for (_, lost) in &evicted {
-        for (_, stayed) in &kept {
+    for ((_, payer, ..), lost) in &evicted {
+        for ((_, account, ..), stayed) in &kept {
             prop_assert!(
                 is_empty(lost) || !is_empty(stayed),
                 "empty cells are evicted first"
             );
-            if is_full(lost) {
+            if is_full(lost) && account == payer {
                 prop_assert!(is_full(stayed), "evicted {lost:?} but kept {stayed:?}");
                 prop_assert!(recovery(**lost) <= recovery(**stayed));
             }

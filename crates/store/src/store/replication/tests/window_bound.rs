@@ -9,6 +9,7 @@ use super::{
 };
 
 const WINDOW: u64 = 60 * SECOND;
+const MILLISECOND: u64 = SECOND / 1_000;
 const LIMITS: [u64; 4] = [1, 5, 100, 1_000];
 
 fn log(limit: u64) -> Rule {
@@ -82,6 +83,10 @@ struct Pair {
     /// The time and the units of each charge, and of each refund with the time of its charge.
     history: Vec<(u64, i64)>,
     stores: u64,
+    /// Whether a store may have rounded its clock lead. Its slices then differ slightly from those of other series.
+    has_rounded: bool,
+    /// The units refunded since the first failover, if there was one.
+    late_refunds: Option<u64>,
 }
 
 struct Receipt {
@@ -103,6 +108,8 @@ impl Pair {
             charges: Vec::new(),
             history: Vec::new(),
             stores: 1,
+            has_rounded: false,
+            late_refunds: None,
         }
     }
 
@@ -137,6 +144,7 @@ impl Pair {
             }
             Action::RefundOldest { cost } => {
                 self.adjust(now, requests(cost), [Change::Refund; 2]);
+                self.late_refunds = self.late_refunds.map(|sum| sum + cost);
                 // It may have taken the units of any receipt.
                 self.charges.clear();
             }
@@ -154,6 +162,7 @@ impl Pair {
                     refunds[0] = Change::RefundOf { age };
                 }
                 self.adjust(now, requests(units), refunds);
+                self.late_refunds = self.late_refunds.map(|sum| sum + units);
                 self.history.push((charge.at, -units.cast_signed()));
             }
             Action::SetLimit { limit } => {
@@ -162,22 +171,35 @@ impl Pair {
                 };
                 self.rule = rule(limit, 60, old.slices);
             }
-            Action::HandOff { ahead } => {
-                let next = member(self.next_writer());
-                hand_off(
-                    (&self.owner, local),
-                    (&next, at(now + ahead)),
-                    &SlotSet::all(),
-                );
-                (self.owner, self.ahead) = (next, ahead);
-            }
+            Action::HandOff { ahead } => self.hand_off(now, ahead),
             Action::FailOver => {
                 let writer = self.next_writer();
                 self.owner = fail_over(&self.owner, writer, local, &SlotSet::all());
+                self.late_refunds.get_or_insert(0);
             }
             Action::Settle => settle(&self.owner, local),
             Action::Rollback { .. } | Action::StepBack { .. } => {}
         }
+    }
+
+    fn hand_off(&mut self, now: u64, ahead: u64) {
+        let next = member(self.next_writer());
+        hand_off(
+            (&self.owner, at(now + self.ahead)),
+            (&next, at(now + ahead)),
+            &SlotSet::all(),
+        );
+        (self.owner, self.ahead) = (next, ahead);
+        self.has_rounded |= [ahead, self.slice()]
+            .iter()
+            .any(|it| !it.is_multiple_of(MILLISECOND));
+    }
+
+    fn slice(&self) -> u64 {
+        let Algorithm::SlidingWindow(window) = self.rule.algorithm else {
+            return 0;
+        };
+        WINDOW.div_ceil(window.slices.into())
     }
 
     fn next_writer(&mut self) -> u64 {
@@ -196,13 +218,16 @@ impl Pair {
     }
 
     /// Compares the two whenever the log is about to lose a unit, which is when the window is most likely too low.
+    ///
+    /// The only exception is that of decision 22: where slices differ, a refunded number of units can leave a slice early.
     fn verify_from(&self, mut now: u64) -> Result<(), TestCaseError> {
+        let early = self.late_refunds.filter(|_| self.has_rounded).unwrap_or(0);
+        let used = |time| self.owner.read(at(time + self.ahead), key(1), &self.rule);
+        let used = |time| used(time).map_or(0, |verdict| verdict.used);
         while let Some(exact) = self.oracle.read(at(now), key(1), &log(10_000)) {
             now += exact.more_after.as_nanos();
-            let counted = self
-                .owner
-                .read(at(now - 1 + self.ahead), key(1), &self.rule);
-            let counted = counted.map_or(0, |verdict| verdict.used);
+            let counted = used(now - 1) + early;
+            let counted = counted.min(used(now - 1 - self.slice()).max(used(now - 1)));
             prop_assert!(counted >= exact.used, "{counted} < {} at {now}", exact.used);
         }
         Ok(())
@@ -321,6 +346,21 @@ proptest! {
         slices in 2..=MAX_SLICES,
         actions in actions(true),
     ) {
+        never_counts_less(limit, slices, actions)?;
+    }
+
+    /// No clock lead is rounded, so the bound has no exception.
+    #[test]
+    fn refunds_after_failovers_take_no_unit_early_if_all_slices_agree(
+        limit in any_limit(),
+        slices in (2..=MAX_SLICES).prop_filter("whole milliseconds", |it| 60_000_u32.is_multiple_of((*it).into())),
+        mut actions in actions(true),
+    ) {
+        for (_, action) in &mut actions {
+            if let Action::HandOff { ahead } = action {
+                *ahead -= *ahead % MILLISECOND;
+            }
+        }
         never_counts_less(limit, slices, actions)?;
     }
 
@@ -543,4 +583,26 @@ fn a_series_without_hints_counts_in_full_until_its_slices_end() {
     };
     let times = [66 * SECOND - 1, 66 * SECOND, 80 * SECOND - 1, 80 * SECOND];
     assert_eq!(times.map(used), [100, 50, 50, 0]);
+}
+
+/// The first owner's units have left the window, but still lie in the oldest slice of a later owner's total.
+#[test]
+fn dropping_an_expired_series_adds_no_usage() {
+    for ahead in 0..6 {
+        let mut pair = Pair::new(per_minute(100));
+        pair.apply(2 * SECOND + SECOND / 2, Action::Check { cost: 5 });
+        let ahead = ahead * SECOND;
+        pair.apply(4 * SECOND, Action::HandOff { ahead });
+        pair.apply(4 * SECOND, Action::FailOver);
+        pair.apply(7 * SECOND, Action::Check { cost: 9 });
+        pair.apply(20 * SECOND, Action::FailOver);
+        pair.apply(20 * SECOND, Action::Check { cost: 1 });
+        let (now, one) = (66 * SECOND, request(key(1), pair.rule, 1));
+        let before = used_at(&pair.owner, at(now + ahead), &one);
+        pair.owner.sweep(at(now + ahead), SHARD_COUNT);
+        pair.apply(now, Action::Settle);
+        pair.apply(now, Action::HandOff { ahead: 0 });
+        let after = used_at(&pair.owner, at(now), &one);
+        assert!((10..=before).contains(&after), "{before}, then {after}");
+    }
 }
