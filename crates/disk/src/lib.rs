@@ -28,6 +28,8 @@ pub const FORMAT_VERSION: u32 = 1;
 
 const LIVE: &str = "redb";
 const DAMAGED: &str = "damaged";
+/// The name of a segment while it is being created.
+const UNFINISHED: &str = "segment.new";
 /// The prefix of the directories that [`Log::keep`] creates.
 const KEPT: &str = "kept-";
 /// The prefix of an empty marker file. `trimmed-7` says that the segments up to number 7 were deleted. The number is in
@@ -155,6 +157,24 @@ impl Log {
         entries.map(|entry| entry.path()).any(|path| {
             split_version(&path).is_some() && path.extension().is_some_and(|it| it == LIVE)
         })
+    }
+
+    /// Deletes the log of `cluster`, and then its directory unless that has other files.
+    ///
+    /// # Errors
+    /// [`OpenError::Io`] if a file cannot be deleted.
+    pub fn delete(directory: &Path, cluster: u64) -> Result<(), OpenError> {
+        let segments = format!("v{FORMAT_VERSION}-{cluster:016x}-");
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name.starts_with(&segments) || name.starts_with(TRIMMED) || name == UNFINISHED {
+                let path = entry.path();
+                fs::remove_file(&path).map_err(|error| OpenError::Io(path, error))?;
+            }
+        }
+        // This fails if the directory is missing, or has other files.
+        drop(fs::remove_dir(directory));
+        Ok(())
     }
 
     /// Whether segments that this log had deleted were back beside newer ones when it was opened, as after copying a

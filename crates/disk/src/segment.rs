@@ -10,7 +10,7 @@ use std::{
 
 use redb::{Builder, Database, ReadableDatabase as _, ReadableTable as _, TableDefinition};
 
-use crate::{block, capped_file::CappedFile, read_only_file::ReadOnlyFile};
+use crate::{UNFINISHED, block, capped_file::CappedFile, read_only_file::ReadOnlyFile};
 
 const BLOCKS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("blocks");
 /// Appending touches only the right edge of the tree.
@@ -26,7 +26,7 @@ pub(crate) struct Segment {
 impl Segment {
     /// The file gets its name only once it is a valid database.
     pub(crate) fn create(path: PathBuf, max_bytes: u64) -> io::Result<Self> {
-        let temporary = path.with_file_name("segment.new");
+        let temporary = path.with_file_name(UNFINISHED);
         let mut options = File::options();
         options
             .read(true)

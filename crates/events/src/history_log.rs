@@ -4,7 +4,7 @@
 //! That is also how expired and erased values leave the disk.
 
 use std::{
-    fs, io, mem,
+    io, mem,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -12,8 +12,6 @@ use std::{
 use tollgate_disk::{Log, OpenError};
 use tollgate_telemetry::{History, Record, Save};
 use tracing::warn;
-
-use crate::rotating_file::if_present;
 
 const FOLDER: &str = "history";
 /// Each of the two segments that exist during a snapshot may take half.
@@ -66,17 +64,7 @@ impl HistoryLog {
 
     /// Deletes what a node has saved before its history was turned off. Other files in the folder stay.
     pub fn delete(data_dir: &Path) -> Result<(), OpenError> {
-        let folder = folder(data_dir);
-        for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            if name.starts_with("v1-0000000000000000-") || name.starts_with("trimmed-") {
-                let removed = if_present(fs::remove_file(entry.path()));
-                removed.map_err(|error| OpenError::Io(entry.path(), error))?;
-            }
-        }
-        // This fails if the folder is missing, or has other files.
-        drop(fs::remove_dir(folder));
-        Ok(())
+        Log::delete(&folder(data_dir), 0)
     }
 
     fn open_log(data_dir: &Path) -> Result<Log, OpenError> {
@@ -135,6 +123,8 @@ fn folder(data_dir: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
@@ -144,6 +134,8 @@ mod tests {
         let mut log = HistoryLog::open(&data_dir, history, 0).unwrap();
         log.save(0).unwrap();
         fs::write(folder(&data_dir).join("own.txt"), "own").unwrap();
+        // A crash during the creation of a segment leaves this file.
+        fs::write(folder(&data_dir).join("segment.new"), "").unwrap();
         HistoryLog::delete(&data_dir).unwrap();
         let entries = fs::read_dir(folder(&data_dir)).unwrap();
         let names = Vec::from_iter(entries.map(|entry| entry.unwrap().file_name()));
