@@ -16,7 +16,7 @@ pub(crate) use self::{
     load::{Load, Sent, Totals},
     node::{Answered, Node},
     ports::Ports,
-    processes::{Process, Signal, peak_resident_bytes, resident_bytes, send_signal},
+    processes::{Process, Signal, peak_resident_bytes, private_bytes, resident_bytes, send_signal},
     wait::{hold, now, until},
     workers::Workers,
 };

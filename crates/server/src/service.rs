@@ -209,6 +209,12 @@ impl Service {
             .submit(move || settings.save_as_last_good(&data));
     }
 
+    /// Completes when the data directory has what the reloads so far have to save.
+    pub(crate) async fn reloads_saved(&self) {
+        self.policy_writer.finished().await;
+        self.long_limits.saved().await;
+    }
+
     pub(crate) fn network_files(&self) -> NetworkFiles {
         self.policies.settings().networks.clone()
     }

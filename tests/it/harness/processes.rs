@@ -6,6 +6,8 @@ use std::{
     time::Duration,
 };
 
+use rustix::process;
+
 use super::until;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,22 +57,25 @@ pub(super) fn state_and_command(process_id: u32) -> String {
 
 /// Signals a process that may have exited. Returns whether it existed.
 pub(crate) fn try_signal(process_id: u32, signal: Signal) -> bool {
-    let name = match signal {
-        Signal::Kill => "-KILL",
-        Signal::Stop => "-STOP",
-        Signal::Continue => "-CONT",
-        Signal::Terminate => "-TERM",
-        Signal::Hangup => "-HUP",
-        Signal::User1 => "-USR1",
+    let signal = match signal {
+        Signal::Kill => process::Signal::KILL,
+        Signal::Stop => process::Signal::STOP,
+        Signal::Continue => process::Signal::CONT,
+        Signal::Terminate => process::Signal::TERM,
+        Signal::Hangup => process::Signal::HUP,
+        Signal::User1 => process::Signal::USR1,
     };
-    let mut kill = Command::new("kill");
-    kill.args([name, &process_id.to_string()]);
-    kill.status().unwrap().success()
+    let id = process::Pid::from_raw(process_id.cast_signed()).unwrap();
+    process::kill_process(id, signal).is_ok()
 }
 
 /// The resident memory of a process; `None` if the system does not report it.
 pub(crate) fn resident_bytes(process_id: u32) -> Option<u64> {
     status_bytes(process_id, "VmRSS:")
+}
+
+pub(crate) fn private_bytes(process_id: u32) -> Option<u64> {
+    status_bytes(process_id, "RssAnon:")
 }
 
 pub(crate) fn peak_resident_bytes(process_id: u32) -> Option<u64> {

@@ -81,7 +81,7 @@ impl Running {
         }
         info!(node_id = %name, "the node leaves");
         service.leave();
-        shut_down(node, self.front_ends, self.traces, self.events).await;
+        shut_down(node, service, self.front_ends, self.traces, self.events).await;
         info!(node_id = %name, "the node has left");
         if let Some(cause) = join_failure {
             return Err(StartError::system(cause));
@@ -103,11 +103,15 @@ impl fmt::Debug for Running {
 /// Leaves the cluster, and saves the last changes even if that took too long.
 async fn shut_down(
     node: &Node,
+    service: &Service,
     front_ends: FrontEnds,
     traces: Option<Traces>,
     events: Option<Writer>,
 ) {
-    let saved = timeout(EXIT_TIMEOUT, node.save());
+    let saved = timeout(EXIT_TIMEOUT, async {
+        node.save().await;
+        service.reloads_saved().await;
+    });
     // A slow handoff leaves little time for the last write.
     let events = events.inspect(Writer::flush);
     let written = events.map(|it| timeout(EXIT_TIMEOUT, it.stop()));
@@ -129,7 +133,9 @@ async fn shut_down(
         );
     }
     if saved.is_err() {
-        error!("stopping before the last counters were saved; check the disk of data_dir");
+        error!(
+            "stopping before the last counters or policies were saved; check the disk of data_dir"
+        );
     }
 }
 

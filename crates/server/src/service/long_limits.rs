@@ -113,6 +113,11 @@ impl LongLimits {
         self.save();
     }
 
+    /// Completes when the latest list is written.
+    pub(super) fn saved(&self) -> impl Future<Output = ()> + use<> {
+        self.0.lock().writer.finished()
+    }
+
     /// A warning for the node's status, if its start discarded saved counts.
     pub(super) fn warning(&self, now: Nanos) -> Option<String> {
         let state = self.0.lock();

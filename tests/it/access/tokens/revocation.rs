@@ -8,7 +8,7 @@ use std::{
 use tollgate::http_client::Call;
 
 use super::PATIENCE;
-use crate::harness::{Host, until};
+use crate::harness::{Host, Signal, send_signal, until};
 
 const OLD: &str = "the-secret-value-of-the-old-token";
 const NEW: &str = "the-secret-value-of-the-new-token";
@@ -28,7 +28,7 @@ fn files_are_reloaded_while_writes_to_the_data_directory_hang() {
     host.write("policies.toml", QUOTA);
     host.write("token", OLD);
     host.write("node.toml", NODE);
-    let _node = host.start("--config node.toml");
+    let node = host.start("--config node.toml");
     let status = |token| {
         let call = Call {
             method: "GET".parse().unwrap(),
@@ -63,7 +63,9 @@ fn files_are_reloaded_while_writes_to_the_data_directory_hang() {
     });
     assert_eq!(status(NEW), 200);
 
-    // Once the writes end, those of the last reload follow.
+    // Once the writes end, those of the last reload follow, even if the node is stopping.
+    send_signal(node.0.id(), Signal::Terminate);
+    host.until_logged("the node leaves", 1);
     for name in ["long_limits", "last_good_policies"] {
         let (pipe, moved) = (host.path(&format!("data/{name}.new")), host.path(name));
         fs::rename(pipe, &moved).unwrap();

@@ -1,11 +1,12 @@
 //! What a node costs while it receives no checks.
 //!
-//! The bound on memory is for the release's binary, so set `TOLLGATE_BINARY` to it.
+//! Its memory leaves out the pages of the program's file, which the nodes of a host share. Their number depends on the
+//! build and on the kernel.
 
 use std::{collections::BTreeMap, fs, path::PathBuf, time::Duration};
 
 use super::start;
-use crate::harness::{Dev, hold, now, resident_bytes};
+use crate::harness::{Dev, hold, now, private_bytes};
 
 /// Long enough to include the slowest periodic task.
 const WINDOW: Duration = Duration::from_secs(10);
@@ -22,7 +23,7 @@ fn the_cost_per_node_barely_grows_with_the_cluster() {
     });
     println!("CPU ratio {:.2}", large.millicores / small.millicores);
     assert!(large.packets_per_second <= 40.0);
-    assert!(large.max_resident_mib <= 40);
+    assert!(large.max_private_mib <= 28);
 }
 
 /// The cost of one node.
@@ -30,7 +31,7 @@ fn the_cost_per_node_barely_grows_with_the_cluster() {
 struct Cost {
     millicores: f64,
     packets_per_second: f64,
-    max_resident_mib: u64,
+    max_private_mib: u64,
 }
 
 fn measure(name: &str, cluster: &Dev) -> Cost {
@@ -46,14 +47,14 @@ fn measure(name: &str, cluster: &Dev) -> Cost {
         .sum();
     assert!(!cpu.is_zero(), "the kernel reports no scheduler statistics");
     let packets = u32::try_from(udp_packets_sent() - packets_before).unwrap();
-    let resident = cluster
+    let private = cluster
         .nodes
         .iter()
-        .map(|node| resident_bytes(node.pid).unwrap());
+        .map(|node| private_bytes(node.pid).unwrap());
     let cost = Cost {
         millicores: 1e3 * cpu.as_secs_f64() / node_seconds,
         packets_per_second: f64::from(packets) / node_seconds,
-        max_resident_mib: resident.max().unwrap().div_ceil(1 << 20),
+        max_private_mib: private.max().unwrap().div_ceil(1 << 20),
     };
     println!("idle, {name}: {cost:.2?}");
     cost
