@@ -175,6 +175,16 @@ def test_synchronous_workers_wait_two_timeouts_at_most_for_a_slow_node(monkeypat
             client.close()
 
 
+@pytest.mark.parametrize(
+    ("backlog", "has_next", "third"), [(0, True, "allowed"), (9, True, "refused"), (0, False, "refused")]
+)
+def test_two_late_checks_make_a_client_prefer_the_next_node(new_client, backlog, has_next, third):
+    slow = {**CASES["mocks"]["withdraws_and_refuses"], "delay_ms": 1000, "backlog": backlog}
+    with mock_node(slow) as (first, _), mock_node(CASES["mocks"]["admit"]) as (second, _):
+        client = new_client([first, second if has_next else f"http://127.0.0.1:{free_port()}"], timeout=3)
+        assert [outcome(client) for _ in range(3)] == ["refused", "refused", third]
+
+
 def test_a_node_that_has_rested_gets_checks_again(new_client):
     behaviour = dict(CASES["mocks"]["withdraws_but_loses"])
     with mock_node(behaviour) as (url, _):

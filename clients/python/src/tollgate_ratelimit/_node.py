@@ -28,7 +28,7 @@ from ._version import __version__
 
 MAX_IDLE_CONNECTIONS = 64
 PROBE_INTERVAL_SECONDS = 0.1
-SILENCE_BEFORE_PROBE, _PROBE_PATIENCE, _REST = 0.2, 0.75, 2
+SILENCE_BEFORE_PROBE, _PROBE_PATIENCE, _REST, _SLOW = 0.2, 0.75, 2, 10
 """Multiples of the timeout."""
 _PROBE_CONNECTIONS, _PROBE_STAGGER_SECONDS = 10, 0.025
 _CLEAR_PROBES = 4
@@ -74,6 +74,8 @@ class Node:
         """Why the node was last marked down."""
         self.responded_at = self._answered_at = self.decided_at = 0.0
         """The last response of any kind, to a call, and with a decision."""
+        self.slow_until = self._late_at = 0.0
+        """Until when other nodes are preferred, and when the last late call ended."""
         self._probed_at = self._examined_at = self._rests_until = 0.0
         self._clear_probes = deque([0.0] * _CLEAR_PROBES, _CLEAR_PROBES)
         """When the last probes began, if they reported no backlog."""
@@ -120,6 +122,7 @@ class Node:
             yield connection, event, connection.sent_at + hold + self._timeout * SILENCE_BEFORE_PROBE
             next(steps)
             response = yield from self._keep_waiting(connection, steps, hold, give_up_at)
+            self._record_delay(connection.sent_at + hold)
         except StopIteration as stop:
             response = stop.value
         finally:
@@ -201,6 +204,14 @@ class Node:
         if response[0] < 500:
             self.withdraws = b"\ntollgate-withdraw:" in response[1].lower()
         return now
+
+    def _record_delay(self, due_at: float) -> None:
+        """Two late calls in a row make the node slow, because a synchronous worker serves nobody during them."""
+        now, patience = monotonic(), self._timeout * SILENCE_BEFORE_PROBE
+        if self._late_at <= due_at <= now - patience and not self.has_backlog:
+            if due_at < self._late_at + patience:
+                self.slow_until = now + self._timeout * _SLOW
+            self._late_at = now
 
     def _watch_while_held(self, connection: Connection, hold: float, nodes: Sequence[Node]) -> Operation[None]:
         """A held response looks like a stalled node, so only a probe can tell them apart."""

@@ -100,10 +100,11 @@ class Transport:
     def candidates(self, call: Call) -> list[Node]:
         """The nodes that could take the call, best first."""
         nodes = (node for node in self.nodes if not node.is_down and node not in call.skipped)
-        return sorted(nodes, key=lambda node: node is call.lost_at)
+        now = monotonic()
+        return sorted(nodes, key=lambda node: (node is call.lost_at, now < node.slow_until))
 
     def node_for_batches(self) -> Node | None:
-        """The best node, if it withdraws checks. Such a node also takes batches."""
+        """The first node that is up, if it withdraws checks. Such a node also takes batches."""
         for node in self.nodes:
             if not node.is_down:
                 return node if self.batches and node.withdraws else None
@@ -133,7 +134,7 @@ class Transport:
             now = monotonic()
             if now > self._token_due_at:
                 self._read_token(is_urgent=False)
-            is_usual = not (node.is_down or call.lost_at or call.skipped) and now < call.expires_at
+            is_usual = not (node.is_down or call.lost_at or call.skipped) and node.slow_until <= now < call.expires_at
             connection = node.take_idle(now) if is_usual else None
             for other in () if connection or call.lost_at or call.skipped else self.nodes:
                 other.clear_unless_watched()
