@@ -59,6 +59,18 @@ tests:
         eval_time: 15m
         exp_samples:
           - { labels: '{alertname="TollgateTooFewMembers"}', value: 1 }
+  - name: a service has a wrong token
+    interval: 1m
+    input_series:
+      - series: 'up{job="tollgate", instance="n1"}'
+        values: 1x15
+      - series: 'tollgate_cluster_warnings{job="tollgate", kind="rejected_checks"}'
+        values: 0 0 1x13
+    promql_expr_test:
+      - expr: count by (alertname, severity) (last_over_time(ALERTS{alertstate="firing"}[15m]))
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="TollgateChecksRejected", severity="critical"}', value: 1 }
   - name: all nodes stop
     interval: 1m
     input_series:

@@ -20,8 +20,14 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: The cluster is smaller than min_members. Start the missing nodes.
+      - alert: TollgateChecksRejected
+        expr: max(tollgate_cluster_warnings{job="tollgate", kind="rejected_checks"}) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Nodes reject a caller's checks, so its requests go unchecked. `tollgate status` names the caller.
       - alert: TollgateWarning
-        expr: max by (kind) (tollgate_cluster_warnings{job="tollgate", kind!="too_few_members"}) > 0
+        expr: max by (kind) (tollgate_cluster_warnings{job="tollgate", kind!~"too_few_members|rejected_checks"}) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
