@@ -21,7 +21,7 @@ pub(crate) struct VerdictArguments {
     /// Also charge limits with `meter`, whose usage records then name invented keys
     #[arg(long)]
     pub(crate) allow_billed: bool,
-    /// Attributes of every check. Missing key attributes are invented, and so is `{}` in a value
+    /// Attributes of every check of --verdict. Missing key attributes are invented, and so is `{}` in a value
     #[arg(value_name = "NAME=VALUE", value_parser = pair, requires = "verdict")]
     pub(crate) attributes: Vec<(String, String)>,
 }

@@ -229,9 +229,13 @@ async fn higher_tiers(set: &OverrideBody, target: &Target) -> Option<String> {
         let more = higher.split_off(MAX_NAMED_TIERS).len();
         higher.push(format!("and {more} more"));
     }
+    let advice = match set.attributes {
+        Some(_) => "; remove it if the customer moves to one",
+        None => "",
+    };
     (!higher.is_empty()).then(|| {
         replace_unprintable(&format!(
-            "the override replaces every tier, and these allow more: {}; remove it if the customer moves to one",
+            "the override replaces every tier, and these allow more: {}{advice}",
             higher.join(", ")
         ))
     })

@@ -123,6 +123,9 @@ fn an_override_names_the_tiers_above_it() {
     assert_has(&set("quota", "200"), &[both]);
     assert_has(&set("quota", "50"), &["any other plan (100)"]);
     assert_has(&set("quota", "100000"), &["more: plan=staff (unlimited);"]);
+    let everyone = "overrides set --limit quota --value 200 --all-keys";
+    let shown = command(&cluster, everyone);
+    assert!(shown.ends_with("plan=staff (unlimited)"), "{shown}");
     for shown in [set("quota", "unlimited"), set("plain", "5")] {
         assert!(!shown.contains("allow more"), "{shown}");
     }
