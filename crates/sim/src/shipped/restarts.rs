@@ -35,6 +35,8 @@ const VALUES: usize = 4;
 const WINDOW: Nanos = Nanos::from_millis(300 * 86_400_000);
 /// Fallback counts have been reported and saved after this long.
 const REST: Duration = Duration::from_secs(5);
+/// How far a standby's copy, and so its disk, can be behind the owner's.
+const STANDBY_LAG: Duration = Duration::from_secs(1);
 
 struct Run {
     rig: Rig,
@@ -215,7 +217,7 @@ impl Run {
                 } else {
                     DiskFault::Fail(io::ErrorKind::StorageFull)
                 };
-                // With one failed disk, the other copy keeps the usual bound.
+                // With one failed disk, the standby's copy bounds the loss.
                 let failed = if random.random() {
                     &seats[..1]
                 } else {
@@ -231,13 +233,13 @@ impl Run {
                     if failed.len() == seats.len() {
                         length
                     } else {
-                        Duration::ZERO
+                        length.min(STANDBY_LAG)
                     },
                 );
             }
             3 if seats.len() > 2 => {
                 self.note("crash of all, one does not return");
-                self.crash(&seats, Duration::ZERO);
+                self.crash(&seats, STANDBY_LAG);
                 seats.pop();
             }
             _ => {

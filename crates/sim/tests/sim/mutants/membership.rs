@@ -87,3 +87,31 @@ fn a_node_that_has_become_active_sees_the_next_change_soon() {
         tokio::join!(next_view, it.rig.leave(OWNER)).0.is_ok()
     });
 }
+
+/// The key's two holders are cut off in turn, so that a peer with a later clock announces the departure of each.
+#[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs mutants")]
+fn saved_counts_survive_a_departure_from_a_clock_that_is_ahead() {
+    assert_caught(NodeMutant::OldDepartureApplies, 10, async |it| {
+        it.rig.leave_all().await;
+        it.rig.enable_persistence();
+        for holder in [OWNER, STANDBY] {
+            it.rig.set_clock_offset(holder, -120_000);
+        }
+        it.rig.start_all(3).unwrap();
+        it.settle().await;
+        it.check(ENTRY, 10).await;
+        for (holder, other) in [(OWNER, STANDBY), (STANDBY, OWNER)] {
+            separate(&it.rig, &[holder.0], &[ENTRY.0, other.0]);
+            sleep(Duration::from_secs(20)).await;
+            it.rig.network().heal_all();
+            sleep(Duration::from_secs(25)).await;
+        }
+        for seat in [ENTRY, OWNER, STANDBY] {
+            it.rig.crash(seat);
+        }
+        it.rig.start_all(3).unwrap();
+        it.settle().await;
+        it.used(ENTRY).await
+    });
+}

@@ -42,7 +42,6 @@ killed! {
     bucket_series_before_its_sum: Sabotage::BucketCountsSumTwice, Storm, 0;
     loss_of_all_that_faults_admitted: Sabotage::FoldKeepsOnlyOldest, Storm, 0;
     unlisted_refunds: Sabotage::UnlistedRefundsApplyTwice, Storm, 0;
-    departure_by_a_fast_clock: NodeMutant::OldDepartureApplies, Storm, 3;
     lost_restore: NodeMutant::RestoreLosesCounts, Storm, 0;
     handoff_of_own_counts_only: Sabotage::OnlyOwnCountsHandedOff, Planned, 43;
 }

@@ -63,9 +63,11 @@ fn assert_few_marks(size: u8) {
         }
         let sent = decisions.len();
         println!("{size} nodes: {sent} checks, {counted} counted, marked {marked:?}");
-        assert!(200 * marked.values().sum::<usize>() <= sent);
-        // The crash loses its node's share of 250 ms, which varies with the keys.
-        assert!(counted.abs_diff(sent as u64) <= 2 * 50 / u64::from(size));
+        // A first start has no tokens until all nodes are active, and 25 become so in up to 0.7 s.
+        assert!(marked.remove(&"first start").unwrap() <= 5 * usize::from(size));
+        assert!(1_000 * marked.values().sum::<usize>() <= sent);
+        // The crash loses its node's share of a second, which varies with the keys.
+        assert!(counted.abs_diff(sent as u64) <= 2 * 200 / u64::from(size));
     });
     run.unwrap();
 }
