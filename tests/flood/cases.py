@@ -92,16 +92,21 @@ def fails_open(trial, fault, connections):
     ledger = Ledger(trial).prepare(1)
     with ThreadPoolExecutor(SAMPLES) as pool, flooding(client, connections) as flood:
         usual = max(timed(client)[1] for _ in range(3))
-        bound = max(AT_ONCE + 2 * usual, site.integration.hang_seconds if fault is Node.paused else 0)
+        is_silent = fault is Node.paused or not site.integration.notices_kill
+        bound = max(AT_ONCE + 2 * usual, site.integration.hang_seconds if is_silent else 0)
+        is_limited, handled = site.integration.counts_alone and connections, site.handled()
+        expected = {200, 429} if is_limited else {200}
         with fault(trial.node):
             status, first = timed(client)
-            assert status == 200, f"the first request got {status}"
+            assert status in expected, f"the first request got {status}"
             in_time(first < bound, f"the first request took {first:.2f} s")
             statuses, delays = zip(*(call.result() for call in spread(pool, 1, timed, client)))
-            assert set(statuses) == {200}, f"requests during the outage got {dict(Counter(statuses))}"
+            assert set(statuses) <= expected, f"requests during the outage got {dict(Counter(statuses))}"
             # The last quartile leaves room for requests that serve as probes.
             later = statistics.quantiles(delays)[-1]
             in_time(later < 0.25 + 4 * usual, f"requests took {later:.2f} s in the outage, and {usual:.2f} s before")
+            if is_limited:
+                expect(lambda: f"{LIMIT} pass, not {site.handled() - handled}", lambda: site.handled() - handled == LIMIT)
             assert ledger.send() == 200
             assert flood.statuses[200] or not connections, "the flood did not pass"
         returned = time.monotonic()
@@ -175,10 +180,10 @@ CASES = {
         4, stalls.nothing_is_repeated, Conditions(has_http_balancer=True, passes_close=False, has_second_node=True)
     ),
     "crossing": Case(4, stalls.no_admission_crosses_a_close, BALANCED_AND_SECOND),
-    "balanced-pause": Case(4, partial(stalls.another_node_decides, fault=Node.paused), BALANCED),
+    "balanced-pause": Case(4, partial(stalls.another_node_decides, fault=stalls.Traffic.pausing), BALANCED),
     "balanced-drop": Case(4, partial(stalls.another_node_decides, fault=None), BALANCED),
     "balanced-kill": Case(4, partial(stalls.another_node_decides, fault=stalls.killed_with_calls), BALANCED),
-    "failover": Case(4, partial(stalls.another_node_decides, fault=Node.paused), TWO_NODES),
+    "failover": Case(4, partial(stalls.another_node_decides, fault=stalls.Traffic.pausing), TWO_NODES),
     "starved": Case(4, stalls.starved_node_decides, TWO_NODES),
     "probes-only": Case(4, partial(stalls.useless_server_is_left, withdraws=True), BALANCED_AND_SECOND),
     "probes-only-old": Case(4, partial(stalls.useless_server_is_left, withdraws=False), BALANCED_AND_SECOND),

@@ -76,6 +76,10 @@ class Integration:
     has_tls: bool = False
     headers: str = ""
     is_billed: bool = True
+    notices_kill: bool = True
+    """Over QUIC, a killed node is as silent as a hung one."""
+    counts_alone: bool = False
+    """Whether it applies the limit in its own memory while no node responds."""
 
 
 class Site:
@@ -221,8 +225,8 @@ def proxy(recipe, cases=PROXY, **options):
     return Integration(partial(start_proxy, recipe), cases, hang_seconds=5, **options)
 
 
-def application(command, cases=(*ALL, "work"), **options):
-    return Integration(partial(start_application, command), cases, hang_seconds=1, **options)
+def application(command, cases=(*ALL, "work"), hang_seconds=1, **options):
+    return Integration(partial(start_application, command), cases, hang_seconds, **options)
 
 
 def axum_app(_site: Site) -> list[str]:
@@ -249,7 +253,7 @@ INTEGRATIONS = {
     "wsgi": application(gunicorn("wsgi_app"), PACKAGE),
     "wsgi-sync": application(gunicorn("wsgi_app", "--workers=2"), ("stall", "balanced-pause", "starved")),
     "django": application(gunicorn("django_app")),
-    "flask-limiter": application(gunicorn("flask_limiter_app"), is_billed=False),
+    "flask-limiter": application(gunicorn("flask_limiter_app"), is_billed=False, counts_alone=True),
     "fastapi-view": application(uvicorn("fastapi_view_app"), VARIANT),
     "flask-view": application(gunicorn("flask_view_app"), VARIANT),
     "django-asgi": application(uvicorn("django_asgi_app"), VARIANT),
@@ -260,5 +264,6 @@ INTEGRATIONS = {
     "limits-aio": application(uvicorn("limits_aio_app"), ("work", "descriptors", "disconnect"), is_billed=False),
     "express": application(lambda _: ["node", APPS / "app.js"], PACKAGE),
     "go": application(go_app, PACKAGE),
-    "axum": application(axum_app, (*ALL, "work", "failover", "starved")),
+    # A timeout takes up to 0.6 s, and the repeat then waits 0.5 s for a new connection.
+    "axum": application(axum_app, (*ALL, "work", "failover", "starved"), hang_seconds=1.3, notices_kill=False),
 }

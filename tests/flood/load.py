@@ -1,12 +1,14 @@
-"""HTTP clients, each with a loopback address of its own, and the flood that one of them sends."""
+"""HTTP clients, each with a loopback address of its own, and the load that they send."""
 
 import asyncio
 import itertools
 import re
 import socket
 import struct
+import threading
 import time
 from collections import Counter
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
 
@@ -53,6 +55,34 @@ class Client:
         status = int(head[9:12])
         # The gRPC recipes refuse with 200.
         return 429 if status == 200 and b"\r\nretry-after:" in head else status
+
+
+class Customers:
+    """Clients that each send one request after another."""
+
+    def __init__(self, clients: list[Client]) -> None:
+        self.clients = clients
+        self.statuses: list[int | None] = []
+        self._is_over = threading.Event()
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Awaits the last responses, because a customer who disconnects may or may not be charged."""
+        with ThreadPoolExecutor(len(self.clients)) as pool:
+            results = pool.map(self._send, self.clients)
+            try:
+                yield
+            finally:
+                self._is_over.set()
+            list(results)
+
+    def await_responses(self) -> None:
+        target = len(self.statuses) + 5 * len(self.clients)
+        expect("the site responds", lambda: len(self.statuses) >= target)
+
+    def _send(self, client: Client) -> None:
+        while not self._is_over.is_set():
+            self.statuses.append(client.send())
 
 
 class Flood:

@@ -12,17 +12,15 @@ import signal
 import subprocess
 import sys
 import tempfile
-import threading
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
 from cluster import binary
-from integrations import INTEGRATIONS, Conditions, Site, start_site
-from load import Client, expect
+from integrations import INTEGRATIONS, Conditions, start_site
+from load import Client, Customers, expect
 from nodes import Node, Nodes, start_nodes
 from verdicts import exit_code, judge
 
@@ -43,34 +41,6 @@ SLOW_FAILURE = "X-Status: 500\r\nX-Delay-Ms: 300\r\n"
 """Each fault then begins between some checks and their refunds."""
 
 
-class Failures:
-    """Customers whose requests all get 500."""
-
-    def __init__(self, site: Site) -> None:
-        self.customers = [Client(site.port, "/", SLOW_FAILURE) for _ in range(CUSTOMERS)]
-        self.statuses: list[int | None] = []
-        self._is_over = threading.Event()
-
-    @contextmanager
-    def running(self) -> Iterator[None]:
-        """Awaits the last responses, because a customer who disconnects gets no refund."""
-        with ThreadPoolExecutor(CUSTOMERS) as pool:
-            results = pool.map(self._send, self.customers)
-            try:
-                yield
-            finally:
-                self._is_over.set()
-            list(results)
-
-    def await_responses(self) -> None:
-        target = len(self.statuses) + 5 * CUSTOMERS
-        expect("the site responds", lambda: len(self.statuses) >= target)
-
-    def _send(self, customer: Client) -> None:
-        while not self._is_over.is_set():
-            self.statuses.append(customer.send())
-
-
 @contextmanager
 def cut_off(node: Node, peers: list[Node]) -> Iterator[None]:
     """Drops the packets between a node and its peers. Clients still reach every node."""
@@ -86,7 +56,7 @@ def cut_off(node: Node, peers: list[Node]) -> Iterator[None]:
         subprocess.run(["iptables", "-F", "INPUT"], check=True)
 
 
-def disturb(nodes: Nodes, failures: Failures) -> None:
+def disturb(nodes: Nodes, failures: Customers) -> None:
     failures.await_responses()
     for node in nodes.members:
         with node.stopped(signal.SIGTERM):
@@ -110,7 +80,7 @@ def run(name: str, urls: int) -> str:
         conditions = Conditions(has_all_nodes=urls == 3, environment={"CLIENT_NAME": "app"})
         nodes.wait_until_settled()
         with start_site(INTEGRATIONS[name], conditions, nodes.plain, nodes, folder / name) as site:
-            failures = Failures(site)
+            failures = Customers([Client(site.port, "/", SLOW_FAILURE) for _ in range(CUSTOMERS)])
             with failures.running():
                 disturb(nodes, failures)
             # This check carries the last report, and shows that the bill is not simply empty.
@@ -124,7 +94,7 @@ def run(name: str, urls: int) -> str:
     units: Counter[str] = Counter()
     for row in report["rows"]:
         units[row["attributes"]["ip"]] += row["units"]
-    billed = sum(abs(units[customer.address]) for customer in failures.customers)
+    billed = sum(abs(units[customer.address]) for customer in failures.clients)
     figures = f"{billed} of {len(failures.statuses)} billed, usage exits with {usage.returncode}"
     evidence = f"{figures}; {Counter(failures.statuses)}; {report['warnings']}; logs: {folder}"
     assert units[payer.address] == 1 and 500 in failures.statuses, evidence

@@ -8,13 +8,14 @@ import struct
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
 from ledger import Ledger
 from load import expect
+from nodes import Node
 from verdicts import in_time
 
 RATE = 20
@@ -73,6 +74,13 @@ class Traffic:
             wait(self.calls)
             then()
 
+    @contextmanager
+    def pausing(self, node: Node) -> Iterator[None]:
+        """Pauses the node between checks. One that it had just decided could count twice, which P14 allows."""
+        with ExitStack() as stall:
+            self.drain(then=lambda: stall.enter_context(node.paused()))
+            yield
+
     @staticmethod
     def timed(send):
         start = time.monotonic()
@@ -123,9 +131,9 @@ def wait_until_limited(site, exhausted):
 
 
 @contextmanager
-def killed_with_calls(node):
+def killed_with_calls(traffic, node):
     """A pause comes first, so that calls are waiting and none has been decided."""
-    with node.paused():
+    with traffic.pausing(node):
         time.sleep(0.2)
         with node.stopped():
             yield
@@ -139,7 +147,7 @@ def another_node_decides(trial, fault):
     with traffic.running():
         if site.balancer:
             site.balancer.ports.append(trial.nodes.members[2].port)
-        with fault(node) if fault else site.balancer.dropping(node):
+        with fault(traffic, node) if fault else site.balancer.dropping(node):
             time.sleep(3)
     traffic.require_speed(2)
     # A crash loses the usage of the node's last second.
@@ -150,7 +158,7 @@ def another_node_decides(trial, fault):
 def repeats_reach_the_stalled_node(trial):
     """An HTTP balancer without health checks sends some checks to a stalled node twice. Those pass unchecked."""
     traffic = Traffic(trial, 6)
-    with traffic.running(), trial.node.paused():
+    with traffic.running(), traffic.pausing(trial.node):
         time.sleep(3)
     traffic.require_speed(2)
     assert set(traffic.statuses()) == {200, 429}, traffic.figures()
@@ -163,7 +171,7 @@ def no_admission_crosses_a_close(trial):
     balancer = trial.site.balancer
     traffic = Traffic(trial, 5)
     with traffic.running():
-        with trial.node.paused():
+        with traffic.pausing(trial.node):
             time.sleep(0.7)
             balancer.response_delay = 0.2
         time.sleep(1)
@@ -176,7 +184,7 @@ def nothing_is_repeated(trial):
     """The first node decides its checks when it resumes, because its balancer hides that their callers have gone."""
     traffic = Traffic(trial, 6)
     with traffic.running():
-        with trial.node.paused():
+        with traffic.pausing(trial.node):
             time.sleep(3)
         time.sleep(2)
     traffic.require_speed(2)
@@ -190,9 +198,7 @@ def only_node_stalls(trial, is_removed=False):
     """The stall lasts until the integration has given up on its checks, and perhaps until the cluster has too."""
     traffic = Traffic(trial, 3)
     with traffic.running():
-        with ExitStack() as stall:
-            # The response to a check that was decided just before the stall would cross its timeout, as below.
-            traffic.drain(then=lambda: stall.enter_context(trial.node.paused()))
+        with traffic.pausing(trial.node):
             traffic.advance(2 * RATE)
             if is_removed:
                 expect("the node is removed", lambda: not trial.nodes.members[2].lists(trial.node))

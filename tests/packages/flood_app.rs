@@ -55,7 +55,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 async fn router() -> Result<Router, Box<dyn Error>> {
-    let policy = env::var("POLICY").unwrap_or_else(|_| "api".to_owned());
+    let policy = env::var("POLICY").unwrap_or_else(|_| "default".to_owned());
     let router = Router::new().fallback(async |request: Parts| {
         if request.uri.path() == "/flood" {
             println!();

@@ -1,5 +1,6 @@
 """Runs the commands of examples/sidecars/README.md. It needs Docker, PyPI and the program that `cargo test` builds.
 
+The upgrade needs the previous release's binary in TOLLGATE_PREVIOUS, and its source in TOLLGATE_PREVIOUS_CHECKOUT.
 So that no image is pulled, one image with this host's Python and HAProxy is the base of the service and the balancer.
 """
 
@@ -11,6 +12,7 @@ import subprocess
 import sys
 import tempfile
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import chdir, closing
 from http.client import HTTPConnection
 from pathlib import Path
@@ -27,6 +29,7 @@ ENVIRONMENT = os.environ | {
     "COMPOSE_FILE": "compose.yml",
 }
 SITE_PORT = 8081
+PREVIOUS_SITE_PORTS = (8081, 8082, 8083)
 NODE_PORTS = (7621, 7622, 7623)
 
 
@@ -67,26 +70,33 @@ def node_containers() -> str:
     return shell("docker-compose ps -q node1 node2 node3")
 
 
+def commands(checkout: Path) -> list[str]:
+    return re.findall(r"```sh\n(.*?)```", (checkout / EXAMPLE / "README.md").read_text(), re.DOTALL)
+
+
+def ask_node(command: str) -> dict:
+    return json.loads(shell(f"docker-compose exec -T node3 /tollgate {command} --json"))
+
+
 class Sidecars(unittest.TestCase):
-    def setUp(self) -> None:
+    def start(self, checkout: Path, binary: Path) -> None:
         # The README edits its folder.
         root = Path(self.enterContext(tempfile.TemporaryDirectory()))
         for folder in (EXAMPLE, "clients/python"):
-            shutil.copytree(ROOT / folder, root / folder, ignore=shutil.ignore_patterns(".*", "__pycache__"))
+            shutil.copytree(checkout / folder, root / folder, ignore=shutil.ignore_patterns(".*", "__pycache__"))
         self.enterContext(chdir(root / EXAMPLE))
         self.addCleanup(shell, f"docker rmi --force {NAME} {BASE} tollgate-sidecars-service")
         self.addCleanup(shell, "docker-compose down --volumes --timeout 0")
-        shell(f"{ROOT}/docker/pack {ROOT}/docker/Dockerfile {BINARY} {NAME}")
+        shell(f"{ROOT}/docker/pack {ROOT}/docker/Dockerfile {binary} {NAME}")
         build_base_image(Path(self.enterContext(tempfile.TemporaryDirectory())))
+        shell(commands(checkout)[0].replace("docker build", f"docker build --build-arg PYTHON={BASE}"))
 
     def assert_used(self, expected: int) -> None:
-        shown = shell("docker-compose exec -T node3 /tollgate keys show --json --limit monthly customer=acme plan=free")
-        self.assertEqual(json.loads(shown)["used"], expected)
+        self.assertEqual(ask_node("keys show --limit monthly customer=acme plan=free")["used"], expected)
 
     def test_the_readme(self) -> None:
-        blocks = re.findall(r"```sh\n(.*?)```", Path("README.md").read_text(), re.DOTALL)
-        start, shared, refunded, guessed, killed, token, preview, apply, upgrade = blocks
-        shell(start.replace("docker build", f"docker build --build-arg PYTHON={BASE}"))
+        _start, shared, refunded, guessed, killed, token, refusals, usage, preview, apply, upgrade = commands(ROOT)
+        self.start(ROOT, BINARY)
 
         self.assertEqual(shell(shared).split(), ["200"] * 10 + ["429"] * 2)
         self.assertEqual(status(SITE_PORT, "GET", "/", {"x-forwarded-for": "203.0.113.7"}), 429)
@@ -101,6 +111,9 @@ class Sidecars(unittest.TestCase):
         operator = {"authorization": f"Bearer {shell(token).strip()}"}
         self.assertEqual([status(port, "GET", "/", {}) for port in NODE_PORTS], [200] * 3)
         self.assertEqual([status(NODE_PORTS[0], "GET", "/v1/cluster", headers) for headers in ({}, operator)], [401, 200])
+
+        self.assertRegex(shell(refusals), r"(?s)refus.*default/login")
+        self.assertRegex(shell(usage), r"(?m)^.*customer=acme\b.* 1\b")
 
         self.assertIn("default/anonymous: 10 to 30, counts kept", shell(preview))
         shell("docker-compose exec -T node1 /tollgate status --expect /etc/tollgate/policies.toml")
@@ -118,6 +131,23 @@ class Sidecars(unittest.TestCase):
 
         mounts = shell("docker inspect --format '{{range .Mounts}}{{.Name}} {{end}}' $(docker-compose ps -q service1)")
         self.assertEqual(mounts.split(), [f"{NAME}_token"])
+
+    def test_an_upgrade_from_the_previous_release_under_load(self) -> None:
+        self.start(Path(os.environ["TOLLGATE_PREVIOUS_CHECKOUT"]), Path(os.environ["TOLLGATE_PREVIOUS"]))
+        shell("sed -i -E 's/(free = )(20|1_000)/\\11_000_000/' config/policies.toml")
+        shell("docker-compose exec -T node1 /tollgate status --expect /etc/tollgate/policies.toml --wait 2m")
+        self.addCleanup(shell, f"docker rmi --force {NAME}-new")
+        shell(f"{ROOT}/docker/pack {ROOT}/docker/Dockerfile {BINARY} {NAME}-new")
+        statuses = []
+        with ThreadPoolExecutor(1) as pool:
+            upgrade = pool.submit(shell, f"export TOLLGATE_IMAGE={NAME}-new; {commands(ROOT)[-1].replace('|| break', '|| exit 1')}")
+            while not upgrade.done():
+                statuses += [status(port, "GET", "/", {"x-api-key": "key-of-acme"}) for port in PREVIOUS_SITE_PORTS]
+        upgrade.result()
+        images = shell("docker inspect --format '{{.Config.Image}}' $(docker-compose ps -q node1 node2 node3)")
+        self.assertEqual(images.split(), [f"{NAME}-new"] * 3)
+        self.assertEqual(set(statuses), {200})
+        self.assert_used(len(statuses))
 
     def assert_a_mistake_stops_no_node(self, upgrade: str) -> None:
         config = Path("config/node.toml")
