@@ -4,7 +4,9 @@ package tollgate_test
 
 import (
 	"context"
+	"crypto/tls"
 	"io"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -18,6 +20,12 @@ const requestTimeout = 2 * brief
 
 // outlastTimeout returns once every timeout that has started has ended.
 func outlastTimeout() { <-time.After(requestTimeout) }
+
+// isPastDeadline reports whether the write timeout of a connection has struck. On a busy host, that may be after outlastTimeout.
+func isPastDeadline(connection net.Conn) bool {
+	_, err := connection.Write(nil)
+	return err != nil
+}
 
 func TestASlowUploadEarnsNoRefund(t *testing.T) {
 	t.Parallel()
@@ -66,7 +74,9 @@ func TestASlowUploadEarnsNoRefund(t *testing.T) {
 				}
 				return tollgate.Attributes{"user": user}
 			}})(app)
+			contexts, connections := make(chan context.Context, 1), make(chan net.Conn, 1)
 			app = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				contexts <- r.Context()
 				limited.ServeHTTP(w, r)
 				hasEnded <- true
 			})
@@ -74,6 +84,10 @@ func TestASlowUploadEarnsNoRefund(t *testing.T) {
 				app = http.TimeoutHandler(app, requestTimeout, "")
 			}
 			server := httptest.NewUnstartedServer(app)
+			server.Config.ConnContext = func(parent context.Context, connection net.Conn) context.Context {
+				connections <- connection.(*tls.Conn).NetConn()
+				return parent
+			}
 			switch c.timeout {
 			case "write":
 				server.Config.WriteTimeout = requestTimeout
@@ -93,7 +107,15 @@ func TestASlowUploadEarnsNoRefund(t *testing.T) {
 			defer stop()
 			go server.Client().Do(must(http.NewRequestWithContext(uploading, "POST", server.URL, body)))
 			waitFor(t, "the first read", func() bool { return len(isReading) == 1 })
-			if outlastTimeout(); c.timeout == "read" || c.timeout == "inside" {
+			outlastTimeout()
+			// On a busy host, the server's timer may fire after the test's.
+			switch c.timeout {
+			case "write":
+				connection := <-connections
+				waitFor(t, "the deadline", func() bool { return isPastDeadline(connection) })
+			case "outside":
+				<-(<-contexts).Done()
+			case "read", "inside":
 				// The response is chosen while the handler still reads.
 				waitFor(t, "the timeout", func() bool { return len(hasEnded) == 1 || client.logged("no refund") > 0 })
 			}
@@ -107,14 +129,20 @@ func TestASlowUploadEarnsNoRefund(t *testing.T) {
 
 func TestAWaitForATurnEarnsNoRefund(t *testing.T) {
 	t.Parallel()
+	connections := make(chan net.Conn, 1)
 	node, adjustments := serveQueue(t, func(w http.ResponseWriter, _ *http.Request) {
-		outlastTimeout()
+		connection := <-connections
+		eventually(func() bool { return isPastDeadline(connection) })
 		w.Header().Set("Tollgate-Report", "refund quota 5xx")
 		io.WriteString(w, admitted)
 	})
 	client := connect(t, node)
 	server := httptest.NewUnstartedServer(tollgate.Middleware(tollgate.Options{Client: client.Client})(hello))
 	server.Config.WriteTimeout = requestTimeout
+	server.Config.ConnContext = func(parent context.Context, connection net.Conn) context.Context {
+		connections <- connection
+		return parent
+	}
 	server.Start()
 	defer server.Close()
 	if response, err := server.Client().Get(server.URL + "/busy"); err == nil {

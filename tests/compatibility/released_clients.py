@@ -69,6 +69,22 @@ class Difference:
 
 
 @dataclass(frozen=True)
+class Edit:
+    """An entry of released_clients.toml, which explains the fields."""
+
+    file: str
+    old: str
+    new: str
+    why: str
+
+    def apply(self, root: Path) -> None:
+        text = (root / self.file).read_text()
+        if text.count(self.old) != 1:
+            sys.exit(f"stale edit: {self.file} must have {self.old!r} once")
+        (root / self.file).write_text(text.replace(self.old, self.new))
+
+
+@dataclass(frozen=True)
 class Checkout:
     """One suite's copy of the release, and the program that its tests start."""
 
@@ -204,10 +220,12 @@ def use_todays_packages(root: Path) -> None:
         shutil.copy(file, copy)
 
 
-def run_suite(commit: str, binary: Path, suite: Suite) -> list[Result]:
+def run_suite(commit: str, binary: Path, suite: Suite, edits: list[Edit]) -> list[Result]:
     with tempfile.TemporaryDirectory() as folder:
         root = Path(folder)
         unpack(commit, root)
+        for edit in edits:
+            edit.apply(root)
         # The release's tests pass a flag without effect that its manual does not show.
         for test in root.glob("clients/python/tests/*.py"):
             test.write_text(re.sub(r'(check|usage)(", "| )--strict', r"\1", test.read_text()))
@@ -267,6 +285,7 @@ def compare(results: list[Result], differences: list[Difference]) -> list[str]:
 def main() -> int:
     lists = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
     differences = [Difference(**entry) for entry in lists["difference"]]
+    edits = [Edit(**entry) for entry in lists["edit"]]
     suites = list(PACKAGE_SUITES)
     for name, examples in lists["examples"].items():
         tests = sorted({test for tests in examples.values() for test in tests})
@@ -286,7 +305,7 @@ def main() -> int:
 
     def judge(suite: Suite) -> bool:
         start = time.monotonic()
-        results = run_suite(arguments.commit, binary, suite)
+        results = run_suite(arguments.commit, binary, suite, edits)
         problems = compare(results, [entry for entry in differences if entry.suite == suite.name])
         passed = sum(result.failure is None for result in results)
         seconds = time.monotonic() - start

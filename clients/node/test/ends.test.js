@@ -95,7 +95,15 @@ for (const policy of cases.ends.policies) {
 const LATE_RESPONSES = {
   sendFile: (response) => response.sendFile(__filename),
   download: (response) => response.download(__filename),
-  pipeline: (response) => pipeline(fs.createReadStream(__filename), response, () => {}),
+  pipeline(response) {
+    try {
+      pipeline(fs.createReadStream(__filename), response, () => {});
+    } catch (error) {
+      // Node.js 26 throws for a closed response, and Express's error handler then ends it.
+      assert.equal(error.code, 'ERR_STREAM_UNABLE_TO_PIPE');
+      response.req.next(error);
+    }
+  },
   write: (response) => response.write('data: 1\n\n'),
   destroy: (response) => response.destroy(),
   'nothing for 20 s': (_, { timers }) => timers.pop()(),

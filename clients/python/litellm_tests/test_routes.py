@@ -484,8 +484,12 @@ def test_litellms_retries_count_as_one_request(site, model, stream):
 @pytest.mark.parametrize("via", ["plain", "keepalive"])
 @pytest.mark.parametrize(("route", "model"), PAIRS)
 def test_a_stream_that_the_vendor_rejects_costs_nothing(site, route, model, via):
+    before = site.vendor.calls["fail"]
     with site.open(*request(route, model, "fail", stream=True), via) as response:
-        assert b"failed" in response.read()
+        body = response.read()
+    # Once LiteLLM has sent a ping, its own error replaces the vendor's.
+    assert b"failed" in body or (body.startswith(b": ping") and b"error" in body)
+    assert site.vendor.calls["fail"] > before
     site.assert_charge(model, 0)
 
 

@@ -2,6 +2,8 @@
 
 import asyncio
 import gc
+import socket
+import struct
 import subprocess
 import sys
 import threading
@@ -38,6 +40,9 @@ def test_shared_case(cluster, policy, server, ending, unique, tmp_path):
             head = [*headers, ("X-Ending", ending), ("Content-Length", 8 if ending == "upload" else 0)]
             connection = stack.enter_context(start_request(port, head, "POST"))
             connection.sendall(b"half" if ending == "upload" else b"")
+            if (name, ending) == ("fastapi-trio", "upload"):
+                # Hypercorn 0.19 tells the application only of a reset. After a close, the handler would wait for ever.
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             if ending == "download":
                 assert connection.recv(12) == b"HTTP/1.1 200"
         wait_until(lambda: len(list(tmp_path.iterdir())) == 2)

@@ -5,12 +5,14 @@ use std::{
     path::Path,
     process::{Command, Stdio},
     thread,
+    time::Duration,
 };
 
 use serde_json::Value;
 
 use crate::harness::{
     Dev, DevOptions, Host, PATIENT, Process, Signal, host::hosts, run, send_signal, text, tollgate,
+    until,
 };
 
 const HOURLY: &str = "limit = [{ name = 'a', key = ['user'], limit = 20, window = '1h' }]";
@@ -104,23 +106,27 @@ fn plans_and_quotas() -> &'static str {
 
 #[test]
 fn a_healthy_cluster_admits_what_an_exact_limiter_would() {
-    let dev = cluster(&each_algorithm("limit = 5, window = '3660d'"), &PATIENT);
-    thread::scope(|scope| {
-        for policy in 0..ALGORITHMS.len() {
-            let arguments = format!("--policy {policy} --seconds 1 --rate 60 --clients 2");
-            let (folder, urls) = (&dev.folder, dev.urls());
-            scope.spawn(move || {
-                let report = verdict_of(folder, &urls, &arguments);
-                assert_eq!(report["passed"], true, "{report}");
-                assert_eq!(report["limits"][0]["exact"], 10, "{report}");
-                assert_eq!(report["limits"][0]["admitted"], 10, "{report}");
-                assert_eq!(
-                    (&report["checks"], &report["failed"]),
-                    (&60.into(), &0.into())
-                );
-            });
-        }
-    });
+    let policies = each_algorithm("limit = 5, window = '3660d'");
+    let mut dev = cluster(&policies, &PATIENT);
+    for policy in 0..ALGORITHMS.len() {
+        let arguments = format!("--policy {policy} --seconds 1 --rate 60 --clients 2");
+        // If the host stalls, the load fails over, and a check may count twice.
+        let report = until("a run without a fault", Duration::from_secs(120), || {
+            let report = verdict(&dev, &arguments);
+            assert_eq!(report["passed"], true, "{report}");
+            if report["saw_fault"] == false {
+                return Some(report);
+            }
+            dev = cluster(&policies, &PATIENT);
+            None
+        });
+        assert_eq!(report["limits"][0]["exact"], 10, "{report}");
+        assert_eq!(report["limits"][0]["admitted"], 10, "{report}");
+        assert_eq!(
+            (&report["checks"], &report["failed"]),
+            (&60.into(), &0.into())
+        );
+    }
 }
 
 /// Units that the load never sent look the same as units that a fault has invented.
