@@ -69,6 +69,13 @@ fn verdict(dev: &Dev, arguments: &str) -> Value {
     verdict_of(&dev.folder, &dev.urls(), arguments)
 }
 
+/// Repeats a run in which the host has stalled. Its checks then fail over and may count twice, and the bounds excuse that.
+fn without_fault(mut run: impl FnMut() -> Value) -> Value {
+    until("a run without a fault", Duration::from_secs(120), || {
+        Some(run()).filter(|report| report["saw_fault"] == false)
+    })
+}
+
 #[track_caller]
 fn assert_fails(report: &Value, cause: &str) {
     assert_eq!(report["passed"], false, "{report}");
@@ -110,15 +117,13 @@ fn a_healthy_cluster_admits_what_an_exact_limiter_would() {
     let mut dev = cluster(&policies, &PATIENT);
     for policy in 0..ALGORITHMS.len() {
         let arguments = format!("--policy {policy} --seconds 1 --rate 60 --clients 2");
-        // If the host stalls, the load fails over, and a check may count twice.
-        let report = until("a run without a fault", Duration::from_secs(120), || {
+        let report = without_fault(|| {
             let report = verdict(&dev, &arguments);
             assert_eq!(report["passed"], true, "{report}");
-            if report["saw_fault"] == false {
-                return Some(report);
+            if report["saw_fault"] == true {
+                dev = cluster(&policies, &PATIENT);
             }
-            dev = cluster(&policies, &PATIENT);
-            None
+            report
         });
         assert_eq!(report["limits"][0]["exact"], 10, "{report}");
         assert_eq!(report["limits"][0]["admitted"], 10, "{report}");
@@ -132,20 +137,16 @@ fn a_healthy_cluster_admits_what_an_exact_limiter_would() {
 /// Units that the load never sent look the same as units that a fault has invented.
 #[test]
 fn a_key_that_is_refused_within_its_limit_fails_the_verdict() {
-    let dev = cluster(HOURLY, &PATIENT);
-    let charged = run(&[
-        "check",
-        "user=alice",
-        "--cost",
-        "8",
-        "--to",
-        &dev.nodes[0].http,
-    ]);
-    assert!(charged.status.success(), "{charged:?}");
-    let report = verdict(
-        &dev,
-        "--seconds 1 --rate 30 --clients 1 --allow-shared user=alice",
-    );
+    let report = without_fault(|| {
+        let dev = cluster(HOURLY, &PATIENT);
+        let url = &dev.nodes[0].http;
+        let charged = run(&["check", "user=alice", "--cost", "8", "--to", url]);
+        assert!(charged.status.success(), "{charged:?}");
+        verdict(
+            &dev,
+            "--seconds 1 --rate 30 --clients 1 --allow-shared user=alice",
+        )
+    });
     assert_fails(&report, "1 keys of limit a were refused within their limit");
     assert_eq!(report["limits"][0]["shortfall"], 8, "{report}");
 }
@@ -169,10 +170,8 @@ fn a_load_that_proves_nothing_does_not_pass() {
         "no limit that can be judged applies",
     );
     for (mode, limit) in [("shadow", "b"), ("login", "c"), ("job", "d")] {
-        let report = verdict(
-            &dev,
-            &format!("--seconds 1 --rate 60 --clients 1 mode={mode}"),
-        );
+        let arguments = format!("--seconds 1 --rate 60 --clients 1 mode={mode}");
+        let report = without_fault(|| verdict(&cluster(policies, &PATIENT), &arguments));
         assert_fails(&report, &format!("cannot judge limit {limit}"));
         assert_eq!(report["limits"][0]["admitted"], 20, "{report}");
     }
@@ -249,7 +248,8 @@ fn nodes_that_never_joined_fail_whether_their_ids_differ_or_not() {
             ))
         }));
         let urls = hosts.each_ref().map(Host::url).join(",");
-        let report = verdict_of(hosts[0].directory.path(), &urls, "--seconds 1 --clients 2");
+        let folder = hosts[0].directory.path();
+        let report = without_fault(|| verdict_of(folder, &urls, "--seconds 1 --clients 2"));
         assert_fails(&report, "may not have joined one cluster");
     }
 }
