@@ -1,6 +1,7 @@
-"""Tests `deploy/release --check` on a copy of the files that state the version, and `--native` with fake tools."""
+"""Tests `deploy/release`: `--check` on a copy of the files with the version, `--native` with fake tools, and its crates."""
 
 import gzip
+import json
 import os
 import shutil
 import subprocess
@@ -57,6 +58,15 @@ class Check(unittest.TestCase):
     def test_uncommitted_changes_are_rejected(self) -> None:
         (self.copy / "stray").touch()
         self.assertIn("uncommitted", self.check())
+
+
+class Crates(unittest.TestCase):
+    def test_every_crate_that_may_be_published_is_released(self) -> None:
+        """`cargo package` fails if a crate needs one that is missing, even if only its tests do."""
+        metadata = subprocess.check_output(["cargo", "metadata", "--locked", "--no-deps", "--format-version=1"], cwd=ROOT)
+        public = [crate["name"] for crate in json.loads(metadata)["packages"] if crate["publish"] is None]
+        released = subprocess.check_output(["bash", "-c", "source .ci/common && released_crates"], cwd=ROOT, text=True)
+        self.assertCountEqual(released.split(), public)
 
 
 class Native(unittest.TestCase):
