@@ -15,7 +15,7 @@
 //! | State | Condition | Keys whose series the store continues |
 //! | --- | --- | --- |
 //! | `CutOff` | this node is in a minority, or a partition of several minutes has not healed | none |
-//! | `Unsettled` | a node is absent, or the cluster [`is_in_transition`] | those already found safe, as by a handover |
+//! | `Unsettled` | a node is absent or unreachable, or the cluster [`is_in_transition`] | those already found safe, as by a handover |
 //! | `Alone` | there is no other member | all keys that this node owns |
 //! | `Unsettled` | the last change was less than [`STABLE_AFTER`] ago | those already found safe |
 //! | `Settled` | otherwise | all keys that this node owns |
@@ -57,7 +57,11 @@ impl ClusterStateTracker {
         let (view, local) = (node.view(), &node.local);
         let is_minority = local.degradation.is_minority();
         let still_absent = self.update_absences(node, now, &view, is_minority);
-        let is_changing = still_absent != AbsentNodes::None || is_in_transition(local, &view);
+        // Such a member may be counting as a standby, in a series that a sum would swallow.
+        let has_unreachable_member = node.routes.load().links().any(|link| !link.is_usable());
+        let is_changing = still_absent != AbsentNodes::None
+            || has_unreachable_member
+            || is_in_transition(local, &view);
         if is_changing || is_minority {
             self.changed_at = now;
         }
